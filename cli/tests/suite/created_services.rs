@@ -295,13 +295,14 @@ fn the_command_driver_stays_asynchronous_and_two_nodes_are_warned_of_synchronous
     expect(&cluster, 1, "service set counter --durability sync", 2, refusal);
     let create = format!("service create other --command-dir {} --durability sync", programs.display());
     expect(&cluster, 0, &create, 2, refusal);
+    expect(&cluster, 1, "service set counter --durability async", 0, "changed counter");
     expect(&cluster, 1, "service set counter --durability async", 0, "already has these settings");
     expect(&cluster, 1, "service take-over counter --accept-data-loss --yes", 2, "is asynchronous");
 
     let kernel = bench.write("vmlinuz", b"");
     let check = format!("service check vm --kernel {} --accel tcg --durability sync", kernel.display());
     let (_, printed) = run(&cluster, 0, &check);
-    assert!(printed.contains("warning: with two nodes, the loss of either stalls"), "{printed}");
+    assert!(printed.contains("warning: with two nodes, the loss of either stops"), "{printed}");
 }
 
 /// Creates the test guest on the first of two nodes, from a compressed disk and from files that are then removed.

@@ -31,12 +31,6 @@ impl ClientAddresses {
             Self::Real => "real",
         }
     }
-
-    /// The value to store. The default is left out, so that a release without the key can read the settings.
-    #[must_use]
-    pub fn key(self) -> Option<Self> {
-        (self != Self::default()).then_some(self)
-    }
 }
 
 impl FromStr for ClientAddresses {

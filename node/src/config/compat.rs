@@ -86,6 +86,12 @@ impl ServiceSettings {
         self.client_addresses() == ClientAddresses::Real
     }
 
+    /// Whether a public entry node may pass clients to the service.
+    #[must_use]
+    pub fn is_public(&self) -> bool {
+        self.resolve().is_public()
+    }
+
     /// The UDP ports through which clients reach the service.
     #[must_use]
     pub fn udp_forwards(&self) -> &[UdpForward] {

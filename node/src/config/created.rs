@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, Reach};
 
 use super::compat::machine_of;
+use super::extension;
 use super::load::check_service;
 use super::{
     Consent, DurabilityMode, NodeSettings, ResolvedService, ServiceConfig, ServiceOptions, ServiceSettings,
@@ -72,6 +73,15 @@ pub struct ServiceSpec {
     pub hardware: VmOptions,
 }
 
+/// The keys of a definition that release 0.4 lacks. They are in its [extension], so that such a node can still run the
+/// service.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+struct NewerKeys {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    public: Option<bool>,
+}
+
 impl ServiceSpec {
     /// Adds the defaults of created services to `service`. They are stored, so that no upgrade changes them.
     #[must_use]
@@ -91,13 +101,20 @@ impl ServiceSpec {
 
     /// Parses and validates the settings of a definition.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let spec: Self = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+        let invalid = |error: toml::de::Error| error.message().to_owned();
+        let mut spec: Self = toml::from_str(text).map_err(invalid)?;
+        let newer: NewerKeys = toml::from_str(&extension::unwrap(text)).map_err(invalid)?;
+        spec.options.public = newer.public.or(spec.options.public);
         spec.check().map(|()| spec)
     }
 
     /// The text for a definition.
     pub(crate) fn to_text(&self) -> Result<String, String> {
-        toml::to_string(self).map_err(|error| error.to_string())
+        let mut older = self.clone();
+        let newer = NewerKeys { public: older.options.public.take() };
+        let newer = toml::to_string(&newer).map_err(|error| error.to_string())?;
+        let older = toml::to_string(&older).map_err(|error| error.to_string())?;
+        Ok(extension::wrap(&newer) + &older)
     }
 
     /// Performs the checks that do not depend on a node.
@@ -132,7 +149,7 @@ impl ServiceSpec {
         if self.service.interval == self.options.durability.unwrap_or_default().default_interval() {
             self.service.interval = mode.default_interval();
         }
-        self.options.durability = mode.key();
+        self.options.durability = Some(mode);
     }
 
     /// The settings, without any node's addresses and paths.
@@ -269,6 +286,17 @@ mod tests {
     }
 
     #[test]
+    fn a_node_of_release_0_4_can_read_a_private_service_and_its_own_services_stay_public() {
+        let released = spec().to_text().unwrap();
+        assert!(ServiceSpec::parse(&released).unwrap().resolve().is_public());
+        let mut private = spec();
+        private.options.public = Some(false);
+        let text = private.to_text().unwrap();
+        assert_eq!(text, format!("#+ public = false\n{released}"));
+        assert!(!ServiceSpec::parse(&text).unwrap().resolve().is_public());
+    }
+
+    #[test]
     fn only_a_created_vm_whose_traffic_is_visible_is_idle_by_default() {
         let idle_ms = |change: fn(&mut ServiceSettings)| {
             let mut settings = spec().settings();
@@ -359,7 +387,7 @@ mod tests {
             (Async, "5s", Async, "5s"),
         ] {
             let mut spec = spec();
-            (spec.options.durability, spec.service.interval) = (from.key(), before.parse().unwrap());
+            (spec.options.durability, spec.service.interval) = (Some(from), before.parse().unwrap());
             spec.set_durability(to);
             assert_eq!((spec.settings().durability(), spec.service.interval), (to, after.parse().unwrap()));
         }

@@ -62,12 +62,6 @@ impl DurabilityMode {
         self.has_log() && self.saves_memory()
     }
 
-    /// The value to store. The default is left out, so that a release without the key can read the settings.
-    #[must_use]
-    pub fn key(self) -> Option<Self> {
-        (self != Self::default()).then_some(self)
-    }
-
     /// The interval that commands write unless they are given one. In synchronous mode the log protects the time
     /// between snapshots, so the interval only bounds the log's length.
     #[must_use]

@@ -74,7 +74,7 @@ pub enum EditError {
 /// # Errors
 /// If a service with that name exists, or the result would be invalid.
 pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<String, EditError> {
-    add_service_in_mode(text, path, service, DurabilityMode::default())
+    add_service_with(text, path, service, &ServiceOptions::default())
 }
 
 /// Like [`add_service`], with a durability mode.
@@ -87,7 +87,7 @@ pub fn add_service_in_mode(
     service: &ServiceConfig,
     mode: DurabilityMode,
 ) -> Result<String, EditError> {
-    add_service_with(text, path, service, &ServiceOptions { durability: mode.key(), ..Default::default() })
+    add_service_with(text, path, service, &ServiceOptions { durability: Some(mode), ..Default::default() })
 }
 
 /// Like [`add_service`], with the keys that [`ServiceConfig`] lacks.

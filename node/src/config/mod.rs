@@ -11,6 +11,7 @@ mod dns;
 pub(crate) mod drivers;
 mod durability;
 pub(crate) mod edit;
+pub(crate) mod extension;
 mod forwards;
 pub(crate) mod hostnames;
 pub(crate) mod keys;

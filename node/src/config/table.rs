@@ -28,7 +28,7 @@ settings! {
         flag: Flag::Named("type", |it| vec![it.kind.to_string()]),
     }
     options.durability: DurabilityMode = given.unwrap_or_default() => {
-        agree: Agree::Value("durability"), change: Change::Majority, flag: Flag::Key,
+        agree: Agree::Value("durability"), change: Change::Majority, flag: Flag::Key, stores_default: true,
     }
     config.tolerance => { agree: Agree::Value("tolerance"), change: Change::Majority, flag: Flag::Key }
     spec.adapts_tolerance => { change: Change::Majority }
@@ -84,6 +84,7 @@ settings! {
         is_for_clients: true,
         flag: Flag::Key,
     }
+    options.public: bool = given.unwrap_or(true) => { flag: Flag::Key, stores_default: true }
     options.lan_mac: Option<MacAddress> = given => { change: Change::Never("network") }
     options.hostnames: Vec<Hostname> = given => {}
     options.shared_ports: Vec<NonZeroU16> = ports_in_effect(&stored.config, &hostnames, &given) => {}
@@ -113,6 +114,7 @@ settings! {
         agree: Agree::Text("client addresses", |it| it.vm.is_some().then(|| it.client_addresses.to_string())),
         is_for_clients: true,
         flag: Flag::Key,
+        stores_default: true,
     }
     options.max_connections: usize = given.unwrap_or(ServiceSettings::CONNECTIONS_DEFAULT) as usize => {
         is_for_clients: true, flag: Flag::Key,
@@ -130,6 +132,11 @@ impl ResolvedService {
     /// Whether a primary needs a majority of the members.
     pub(crate) fn needs_quorum(&self) -> bool {
         self.kind.wants_one_server() || self.durability.has_log()
+    }
+
+    /// Whether a public entry node may pass clients to the service.
+    pub(crate) const fn is_public(&self) -> bool {
+        self.public
     }
 
     /// Whether the snapshots contain the boot files, and all else that a restore needs.
@@ -182,6 +189,10 @@ pub struct ServiceOptions {
     /// The guest's TCP ports whose connections start with a PROXY protocol header.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol: Vec<NonZeroU16>,
+    /// Whether a public entry node may pass clients to the service. A service from release 0.4 may lack the key, and
+    /// is then public.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public: Option<bool>,
     /// The guest's MAC address, if it is a machine on the nodes' LAN. Only a created service can have one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lan_mac: Option<MacAddress>,

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use sustain_gossip::internal::entry_ports;
 use sustain_node::admin::services::{Changed, Editable};
 use sustain_node::config::ServiceSettings;
 use sustain_node::definitions::MemberState;
@@ -26,6 +27,7 @@ pub(super) fn ports_differ(new: &ServiceSettings, old: &ServiceSettings) -> bool
     new.forwards != old.forwards
         || new.udp_forwards() != old.udp_forwards()
         || new.options.proxy_protocol != old.options.proxy_protocol
+        || new.is_public() != old.is_public()
         || new.options.hostnames != old.options.hostnames
         || new.options.shared_ports != old.options.shared_ports
 }
@@ -64,7 +66,37 @@ pub(super) fn describe_ports(changed: &Changed, node: &NodeReport) -> String {
     if !node.peers.is_empty() {
         text.push_str("the other nodes forward clients in the same way, wherever the service runs\n");
     }
-    text
+    text + &describe_public(settings, node)
+}
+
+/// The names of the public entry nodes that pass clients to the service.
+pub(super) fn public_entry_nodes(settings: &ServiceSettings, node: &NodeReport) -> Vec<String> {
+    if !settings.is_public() {
+        return Vec::new();
+    }
+    let tcp = settings.forwards.iter().map(|forward| forward.listen);
+    let udp = settings.udp_forwards().iter().map(|forward| forward.listen);
+    let ports: Vec<u16> = tcp.chain(udp).map(|listen| listen.port()).collect();
+    let mut names = Vec::new();
+    for peer in &node.peers {
+        let granted = entry_ports(&peer.view.domain).unwrap_or_default();
+        if granted.iter().any(|port| ports.contains(&port.get())) {
+            names.push(peer.view.name.clone());
+        }
+    }
+    names
+}
+
+/// Says whether the service answers at a public entry node.
+fn describe_public(settings: &ServiceSettings, node: &NodeReport) -> String {
+    if !settings.is_public() {
+        return "it is not public: no public entry node serves it without --public\n".to_owned();
+    }
+    let names = public_entry_nodes(settings, node);
+    if names.is_empty() {
+        return "it is public, but no public entry node has any of its ports\n".to_owned();
+    }
+    format!("it is public: clients from the Internet reach it through {}\n", names.join(", "))
 }
 
 /// Names the members that do not have the change yet.

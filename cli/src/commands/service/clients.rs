@@ -34,13 +34,19 @@ pub(super) struct ClientArgs {
     #[serde(skip)]
     proxy_protocol: Vec<NonZeroU16>,
 
+    /// Let public entry nodes pass clients from the Internet to the service [at creation: false]
+    ///
+    /// See docs/guide/public-entry.md.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    public: Option<bool>,
+
     /// Limit on concurrent TCP connections, at most 16384 [at creation: 10000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(CONNECTIONS))]
     max_connections: Option<u32>,
 }
 
 impl ClientArgs {
-    /// Changes the options that were given. A default is not stored.
+    /// Changes the options that were given.
     pub(super) fn apply(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
         let proxied = &mut service.options.proxy_protocol;
         proxied.extend(&self.proxy_protocol);

@@ -22,7 +22,7 @@ use sustain_vmdriver::{Firmware, MacAddress};
 
 use super::application::{APPLICATION_HOLD, ApplicationArgs, ImportArgs, NewApplication};
 use super::boot_files::{self, Source, Upload};
-use super::changed::{describe_members, describe_ports};
+use super::changed::{describe_members, describe_ports, public_entry_nodes};
 use super::clients::address_warning;
 use super::definition::DefinitionArgs;
 use super::durability::{default_for, promise, small_cluster_warning};
@@ -57,8 +57,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// joins later. The command returns when the service runs and a snapshot is durable. If the service does not start,
 /// nothing is created.
 ///
-/// On three or more nodes, a VM is synchronous by default: no reply leaves it before it is replicated. The output says
-/// which mode was chosen, and why.
+/// A VM is synchronous by default: no reply leaves it before a majority of the nodes has its state. If another option
+/// rules that out, the output says so.
 ///
 /// A disk image may be raw, qcow2, vmdk, vdi, vhd or vhdx, and compressed.
 ///
@@ -146,7 +146,9 @@ struct Created {
     durable_survives: Option<u32>,
     durability: DurabilityMode,
     /// Why it has that mode.
-    durability_reason: String,
+    durability_reason: &'static str,
+    /// The public entry nodes that pass clients to it.
+    public_entry_nodes: Vec<String>,
 }
 
 impl CreateArgs {
@@ -160,6 +162,20 @@ impl CreateArgs {
         if self.spec.cpu.is_none() {
             super::cpu::suggest(spec, output);
         }
+    }
+
+    /// Gives the service its durability mode and interval, and returns the mode with the reason for it.
+    fn choose_mode(&self, spec: &mut ServiceSpec) -> (DurabilityMode, &'static str) {
+        let (mode, reason) = match self.definition.durability {
+            Some(mode) => (mode, "as requested"),
+            None => default_for(spec),
+        };
+        // Asynchronous mode is stored only on request, so that the status tells when nothing requires it any more.
+        if mode != DurabilityMode::Async || self.definition.durability.is_some() {
+            spec.options.durability = Some(mode);
+        }
+        spec.service.interval = self.definition.interval_for(mode);
+        (mode, reason)
     }
 
     /// The service's settings and its open files.
@@ -217,12 +233,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         return Err(Failure::new(exit::USAGE, format!("--first-server: {name} is not a reachable node"))
             .with_hint("`snapctl status` lists the nodes"));
     }
-    let (durability, durability_reason) = match args.definition.durability {
-        Some(mode) => (mode, "as requested".to_owned()),
-        None => default_for(&spec, &node),
-    };
-    spec.options.durability = durability.key();
-    spec.service.interval = args.definition.interval_for(durability);
+    let (durability, durability_reason) = args.choose_mode(&mut spec);
     super::cpu::resolve(&mut spec, &client, output)?;
     let verdict = client.post(routes::CHECK_SERVICE, &spec).map(drop);
     match &mut application {
@@ -237,6 +248,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     if let Some(application) = &mut application {
         application.fetch(&mut spec)?;
     }
+    let public_entry_nodes = public_entry_nodes(&spec.settings(), &node);
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
     let changed =
         steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, node.store_format.is_some());
@@ -247,6 +259,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         durable_survives: None,
         durability,
         durability_reason,
+        public_entry_nodes,
     };
     let mut seq_min = 0;
     if let Some(application) = &application {
@@ -388,7 +401,7 @@ impl Steps<'_> {
 }
 
 fn describe(created: &Created, node: &NodeReport) -> String {
-    let Created { changed, primary, durable_survives, durability, durability_reason } = created;
+    let Created { changed, primary, durable_survives, durability, durability_reason, .. } = created;
     let name = &changed.service;
     let reachable = node.reachable_stores().count();
     let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
@@ -398,6 +411,9 @@ fn describe(created: &Created, node: &NodeReport) -> String {
         Some(0) => "its state is durable: it survives the loss of that node".to_owned(),
         Some(more) => {
             format!("its state is durable: it survives the loss of that node and {more} more")
+        }
+        None if node.peers.is_empty() && *durability != DurabilityMode::Async => {
+            "its writes survive a crash or a power cut of this node".to_owned()
         }
         None if node.peers.is_empty() => {
             "nothing is protected, because this is the only node: `snapctl invite` adds another".to_owned()

@@ -72,8 +72,7 @@ pub(crate) struct DefinitionArgs {
     ///
     /// With sync, a failover loses no write that a client saw acknowledged. With disk, it boots the guest, and keeps
     /// what that had synced to its disk. Both need a majority of the nodes. With async, it loses the most recent
-    /// writes. The default is async, except that `service create` chooses sync for a VM on three or more nodes if the
-    /// other options allow it. See docs/guide/durability.md.
+    /// writes. The default is sync, unless another option rules it out. See docs/guide/durability.md.
     #[arg(long, value_name = "MODE")]
     pub(super) durability: Option<DurabilityMode>,
 
@@ -174,7 +173,7 @@ impl DefinitionArgs {
             let mut service =
                 ServiceSettings::from(self.service(name, first_server.clone(), tcp, absolute)?);
             service.options.udp_forwards = udp;
-            service.options.durability = self.durability.and_then(DurabilityMode::key);
+            service.options.durability = self.durability;
             self.clients.apply(&mut service)?;
             services.push(service);
         }
@@ -315,7 +314,8 @@ mod tests {
             toml::to_string(&line.definition.created(&"a".parse().unwrap(), false).unwrap().options).unwrap()
         };
         assert_eq!(stored("--disk d"), "client-addresses = \"real\"\n");
-        assert_eq!(stored("--disk d --client-addresses hidden --max-connections 10000"), "");
+        let hidden = stored("--disk d --client-addresses hidden --max-connections 10000");
+        assert_eq!(hidden, "client-addresses = \"hidden\"\n");
         assert_eq!(stored("--command-dir /"), "");
     }
 

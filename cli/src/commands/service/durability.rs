@@ -4,16 +4,13 @@ use std::time::{Duration, Instant};
 
 use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
 use sustain_node::internal::routes::{self, Get};
-use sustain_node::internal::{NodeReport, ServiceReport, exit};
+use sustain_node::internal::{ServiceReport, exit};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
 use crate::client::{CallError, Client};
 use crate::output::Output;
-
-/// The smallest cluster in which a synchronous service outlives a node.
-const MEMBERS_MIN: usize = 3;
 
 /// The default time for a switch of mode, the time after which the wait is announced, and the time between
 /// two looks at the status.
@@ -22,20 +19,11 @@ const SWITCH_QUIET: Duration = Duration::from_secs(2);
 const SWITCH_POLL: Duration = Duration::from_millis(200);
 
 /// The mode of a new service for which none was given, and the reason.
-pub(super) fn default_for(spec: &ServiceSpec, node: &NodeReport) -> (DurabilityMode, String) {
-    let members = node.peers.len() + 1;
-    // Only members with wire version 5 can be in a cluster with store format 2.
-    let unknown = node.peers.iter().find(|peer| !peer.view.reachable && node.store_format < Some(2));
-    let why = if let Some(why) = spec.settings().sync_obstacle() {
-        why.to_owned()
-    } else if members < MEMBERS_MIN {
-        format!("sync needs {MEMBERS_MIN} nodes to survive the loss of one, and the cluster has {members}")
-    } else if let Some(peer) = unknown {
-        format!("{} is unreachable, and may run a version without synchronous mode", peer.view.name)
-    } else {
-        return (DurabilityMode::Sync, format!("the default for a VM on {MEMBERS_MIN} or more nodes"));
-    };
-    (DurabilityMode::Async, why)
+pub(super) fn default_for(spec: &ServiceSpec) -> (DurabilityMode, &'static str) {
+    match spec.settings().sync_obstacle() {
+        Some(why) => (DurabilityMode::Async, why),
+        None => (DurabilityMode::Sync, "the default"),
+    }
 }
 
 /// What a client can rely on.
@@ -50,11 +38,17 @@ pub(super) const fn promise(mode: DurabilityMode) -> &'static str {
 /// The warning for a synchronous service in a cluster that cannot lose a node.
 pub(super) fn small_cluster_warning(members: usize) -> Option<String> {
     let what = match members {
-        0 | 1 => "with one node, only its own disk protects the writes of a synchronous service",
-        2 => "with two nodes, the loss of either stalls a synchronous service until that node returns",
+        0 | 1 => {
+            "with one node, only its own disk protects the writes; to outlive a node, add a second one with `snapctl \
+             invite`, and a third or a witness with `snapctl invite --witness`"
+        }
+        2 => {
+            "with two nodes, the loss of either stops the service until that node returns, and loses nothing; to keep \
+             it running, add a witness with `snapctl invite --witness`, or a third node"
+        }
         _ => return None,
     };
-    Some(format!("{what}; `snapctl invite` adds a node or a witness (docs/guide/layouts.md)"))
+    Some(format!("{what} (docs/guide/layouts.md)"))
 }
 
 /// Prints the warning of [`small_cluster_warning`], if it applies to the node's cluster.
@@ -142,52 +136,5 @@ pub(super) fn ask_members(config: &Config, route: Get<(), ()>, feature: &str) ->
         }
         Err(_) if !client.is_listening() => Ok(()),
         outcome => Ok(outcome?),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-    use sustain_proto::NodeId;
-
-    use super::*;
-
-    fn chosen(keys: &str, peers: &[bool], store_format: u16) -> (DurabilityMode, String) {
-        let service =
-            format!("name = 'web'\nfirst-server = 'a'\nvm = {{ memory = '1GiB', disk = 'd' }}\n{keys}");
-        let id = NodeId::from_bytes([1; 32]);
-        let peer = |reachable: &bool| {
-            json!({
-                "name": "b", "id": id, "address": "192.0.2.2:7411", "priority": 1, "reachable": reachable,
-                "neighbour": true, "domain": "", "health": "alive", "health_for_ms": 0, "for_ms": 0,
-            })
-        };
-        let node = json!({
-            "cluster": "home", "name": "a", "id": id, "address": "192.0.2.1:7411", "version": "0", "pid": 1,
-            "peers": peers.iter().map(peer).collect::<Vec<_>>(), "services": [], "store_format": store_format,
-        });
-        let node = serde_json::from_value(node).unwrap();
-        default_for(&ServiceSpec::new(toml::from_str(&service).unwrap()), &node)
-    }
-
-    #[test]
-    fn a_vm_on_three_capable_nodes_is_synchronous_unless_a_setting_rules_that_out() {
-        for (keys, peers, format) in [
-            ("", &[true, true][..], 1),
-            ("type = 2", &[true, false], 2),
-            ("type = 3", &[true, true, true], 2),
-        ] {
-            assert_eq!(chosen(keys, peers, format).0, DurabilityMode::Sync, "{keys} {peers:?}");
-        }
-        for (keys, peers, format, reason) in [
-            ("", &[][..], 2, "the cluster has 1"),
-            ("", &[true], 2, "the cluster has 2"),
-            ("", &[true, false], 1, "b is unreachable"),
-            ("type = 0", &[true, true], 2, "type 0"),
-            ("merge.helper = '/merge'", &[true, true], 2, "merge helper"),
-        ] {
-            let (mode, why) = chosen(keys, peers, format);
-            assert!(mode == DurabilityMode::Async && why.contains(reason), "{mode}: {why}");
-        }
     }
 }

@@ -82,6 +82,7 @@ async fn run(
     preflight::new_service(state, &spec).await?;
     let (name, shared) = (spec.service.name.clone(), creation.clone());
     spec.service.first_server.clone_from(&state.config.name);
+    spec.options.public.get_or_insert(false);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
     // A node of an older release could not read the key.
     if reboots_by_default(&spec) && capabilities(&state.store).has(Capability::AutoReboot) {
