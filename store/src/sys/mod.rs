@@ -1,6 +1,7 @@
 //! The operating system boundary: disk access, file layout, locks and threads. Nothing here knows about snapshots.
 
 pub(crate) mod background_sync;
+pub(crate) mod close;
 pub mod disk;
 pub(crate) mod layout;
 pub(crate) mod lock;

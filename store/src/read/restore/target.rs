@@ -14,6 +14,7 @@ use sustain_proto::{Region, RegionName};
 
 use super::device;
 use super::write_back::WriteBack;
+use crate::sys::close::finish_file;
 
 /// Provides the file for each region of a restore.
 pub trait RestoreTarget: Sync {
@@ -244,7 +245,7 @@ fn is_same(one: &File, other: &File) -> io::Result<bool> {
 
 fn publish(dir: &Path, open: &mut BTreeMap<RegionName, Part>) -> io::Result<()> {
     for part in open.values() {
-        part.file.sync_all()?;
+        finish_file(&part.file)?;
     }
     for (name, part) in &mut *open {
         if part.path.is_none() {
