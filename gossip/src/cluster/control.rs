@@ -129,7 +129,7 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
             return respond(Lane::Control, &mut send, &reply).await;
         }
         Some(AnyRequest::Call(service, call)) => {
-            let reply = layers.handler.call(service, call).await;
+            let reply = layers.handler.call(peer, service, call).await;
             return respond(Lane::Control, &mut send, &reply).await;
         }
         _ => return,

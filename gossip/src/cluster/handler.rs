@@ -33,8 +33,8 @@ pub trait Handler: Send + Sync + 'static {
     fn control(&self, from: NodeId, request: Request) -> BoxFuture<Response>;
 
     /// Handles a peer's call about a service and returns the reply.
-    fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
-        drop((service, call));
+    fn call(&self, from: NodeId, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+        drop((from, service, call));
         Box::pin(async { Reply::NoService })
     }
 

@@ -32,7 +32,12 @@ pub(super) const fn allows_request(request: &Request) -> bool {
 pub(super) const fn allows_call(call: &Call) -> bool {
     matches!(
         call,
-        Call::View(_) | Call::Describe | Call::StoreFormat(_) | Call::LogFormat(_) | Call::Capabilities(_)
+        Call::View(_)
+            | Call::Describe
+            | Call::StoreFormat(_)
+            | Call::LogFormat(_)
+            | Call::Capabilities(_)
+            | Call::Leaving
     )
 }
 

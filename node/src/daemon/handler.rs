@@ -195,7 +195,7 @@ impl Handler for NodeHandler {
         })
     }
 
-    fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+    fn call(&self, _from: NodeId, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         match call {
             Call::StoreFormat(theirs) => Box::pin(format::answer(self.store.clone(), theirs)),
             Call::LogFormat(theirs) => Box::pin(capabilities::answer_log_format(self.store.clone(), theirs)),

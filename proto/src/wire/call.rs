@@ -78,6 +78,10 @@ pub enum Call {
     /// Opens a stream for a part of an upload into the guest, and is answered like [`Request::Connect`].
     #[doc(hidden)]
     Input(InputPart),
+    /// Announces that the sender is shutting down, and asks whether it may go. The reply is `Busy` while a service on
+    /// the node needs the sender's vote. The service is ignored.
+    #[doc(hidden)]
+    Leaving,
 }
 
 /// Announces a part of an upload. Its bytes follow, and the primary answers with the offset at which to continue.
@@ -110,6 +114,7 @@ impl Call {
             Self::LogFormat(_) => 6,
             Self::Capabilities(_) | Self::CpuModel { .. } | Self::Hosting(_) => 7,
             Self::AnnotatedView(_) | Self::Input(_) => 8,
+            Self::Leaving => 9,
         }
     }
 }

@@ -7,7 +7,7 @@
 use super::{Lane, Message, Request};
 
 /// The newest wire version that this build supports. `docs/reference/wire.md` says when to raise it.
-pub const WIRE_VERSION: u16 = 8;
+pub const WIRE_VERSION: u16 = 9;
 
 /// The oldest wire version that this build supports: that of the first release.
 pub const WIRE_VERSION_MIN: u16 = 4;

@@ -201,3 +201,11 @@ fn the_capabilities_of_version_8_are_frozen() {
     let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
     frozen::assert_bytes("capability-8", &names);
 }
+
+#[test]
+fn the_calls_of_version_9_are_frozen() {
+    let requests = [AnyRequest::Call("mail".parse().unwrap(), Call::Leaving)];
+    let decode = |frame: &[u8]| AnyRequest::decode(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
+    frozen::assert_values("call-9", &requests, |request| request.encode().unwrap(), decode);
+    assert!(requests.iter().all(|request| request.since() == 9));
+}
