@@ -29,7 +29,7 @@ use sustain_proto::{Admission, Details, Fact, NodeId, Record, Removal};
 use crate::error::{RosterError, StatementError};
 use crate::identity::NodeKey;
 use crate::limits;
-use crate::membership::witness::is_restricted;
+use crate::membership::witness::{is_restricted, is_witness};
 use facts::{Digest, Facts};
 use trust::{closure, is_harmless, named, signer, validate};
 
@@ -61,6 +61,8 @@ pub struct RemovedNode {
     pub name: Option<String>,
     /// The node that signed the removal.
     pub by: NodeId,
+    /// Whether the node may know the cluster's secret. Only its admission or the configuration can rule that out.
+    pub had_secret: bool,
 }
 
 /// One node's copy of the roster.
@@ -133,7 +135,11 @@ impl Roster {
     #[must_use]
     pub fn removed(&self, node: &NodeId) -> Option<RemovedNode> {
         let by = self.facts.removal(node)?.by;
-        Some(RemovedNode { name: self.details(node).map(|details| details.name.clone()), by })
+        let name = self.details(node).map(|details| details.name.clone());
+        let admitted = self.facts.admissions().filter(|it| it.node == *node && it.by != *node);
+        let mut given = admitted.map(|it| &it.details).chain(self.configured.get(node));
+        let had_secret = !given.any(|details| is_witness(&details.domain));
+        Some(RemovedNode { name, by, had_secret })
     }
 
     /// All removed nodes.

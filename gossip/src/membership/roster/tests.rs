@@ -81,7 +81,10 @@ fn admissions_reach_all_nodes_and_removals_are_permanent() {
     settle_all(&mut all);
     for roster in &all[1..] {
         assert_eq!(roster.members().len(), 3);
-        assert_eq!(roster.removed(&out).unwrap(), RemovedNode { name: Some("founder".into()), by });
+        assert_eq!(
+            roster.removed(&out).unwrap(),
+            RemovedNode { name: Some("founder".into()), by, had_secret: true }
+        );
     }
     let error = all[1].admit(out, details("again")).unwrap_err();
     assert!(matches!(error, RosterError::Removed { .. }), "{error}");
