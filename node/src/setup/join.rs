@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use sustain_gossip::{NodeKey, membership::Roster};
 use sustain_proto::join::Welcome;
 use sustain_proto::{Details, NodeId};
-use sustain_store::{Secret, Secrets};
+use sustain_store::{Secret, Secrets, finish_file};
 
 use super::plan::HEADER;
 use crate::config::{Config, NodeConfig, NodeOptions, SecretError, save_secrets};
@@ -167,7 +167,7 @@ impl NewNode {
             let options = toml::to_string(&self.options).map_err(io::Error::other)?;
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
             file.write_all(format!("{HEADER}{options}{text}").as_bytes())?;
-            file.sync_all()?;
+            finish_file(&file)?;
             fs::File::open(&self.directory)?.sync_all()
         };
         written().map_err(|source| JoinedError::Write { path: path.clone(), source })?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Fact, Format};
+use sustain_store::finish_file;
 
 use crate::error::RosterFileError;
 use crate::limits;
@@ -65,14 +66,19 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), RosterFileError> 
 /// Atomically replaces a file. The new file has mode 0600.
 ///
 /// # Errors
-/// Fails on an I/O error. The file is never left partly written.
+/// Fails on an I/O error, including one that only closing the file reports. The file is never left partly written.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
     let temporary = PathBuf::from(temporary);
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
+    let written = file.write_all(bytes).and_then(|()| finish_file(&file));
+    drop(file);
+    if let Err(error) = written {
+        // A part of the file would keep a full disk full.
+        let _ = fs::remove_file(&temporary);
+        return Err(error);
+    }
     fs::rename(&temporary, path)?;
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
