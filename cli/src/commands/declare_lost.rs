@@ -16,8 +16,7 @@ use crate::target::Selection;
 ///
 /// After a partition or a crash, two primaries may have diverged. All nodes keep the other branch until it is merged
 /// into the running service. If it cannot be merged, because the service has no merge helper or no node has the data,
-/// this command drops its snapshots. Run it on the primary. A branch that no node can rebuild is abandoned
-/// automatically after `lost-after` (docs/config.toml).
+/// this command drops its snapshots. Run it on the primary.
 ///
 /// Example (find the ID with `snapctl log mail --graph`): snapctl declare-lost mail f4c16756af4e
 #[derive(Debug, Args)]

@@ -23,7 +23,7 @@ impl Merging {
     pub(super) fn load(
         settings: &VmSettings,
         helper: Option<Helper>,
-        lost_after: crate::config::Duration,
+        lost_after: Option<crate::config::Duration>,
     ) -> Self {
         Self {
             conflicts: Conflicts::default(),

@@ -133,8 +133,8 @@ pub(crate) struct ServiceParts {
     pub(crate) cancel: CancellationToken,
     /// The program that merges two branches, if the service has one.
     pub(crate) helper: Option<Helper>,
-    /// How long a head may be unavailable before its branch is declared lost.
-    pub(crate) lost_after: crate::config::Duration,
+    /// How long a head may be unavailable before its branch is declared lost, if the operator has set a limit.
+    pub(crate) lost_after: Option<crate::config::Duration>,
     pub(crate) prober: Option<Prober>,
     pub(crate) drill: DrillSettings,
     pub(crate) seed: u64,

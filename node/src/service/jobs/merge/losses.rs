@@ -1,5 +1,5 @@
-//! Declares a branch lost when it will never be merged: on the operator's command, or when no node could rebuild its
-//! head for the service's `lost-after` time. Every loss is recorded.
+//! Declares a branch lost when it will never be merged: on the operator's command, or, if the operator has set
+//! `lost-after`, when no node could rebuild its head for that time. Every loss is recorded.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ struct Record {
 pub(crate) struct Losses {
     file: StateFile,
     record: Record,
-    /// How long a head may be missing.
-    timeout: Duration,
+    /// How long a head may be missing. Without this, its absence never abandons it.
+    timeout: Option<Duration>,
     checked_ms: u64,
 }
 
@@ -51,6 +51,11 @@ fn other_heads(branches: Vec<LineView>, own: Term) -> Vec<Head> {
     branches.into_iter().filter(|branch| branch.term != own).filter_map(head).collect()
 }
 
+/// The time between checks for missing heads.
+fn interval_ms(timeout: Duration) -> u64 {
+    limits::MISSING_LOOK_MS.min(timeout.as_millis() / 4)
+}
+
 fn reply(answer: Option<Answer<Loss>>, outcome: Result<Loss, String>) {
     if let Some(answer) = answer {
         // The caller may have gone.
@@ -59,11 +64,11 @@ fn reply(answer: Option<Answer<Loss>>, outcome: Result<Loss, String>) {
 }
 
 impl Losses {
-    pub(crate) const fn set_timeout(&mut self, timeout: Duration) {
+    pub(crate) const fn set_timeout(&mut self, timeout: Option<Duration>) {
         self.timeout = timeout;
     }
 
-    pub(crate) fn load(directory: &Path, timeout: Duration) -> Self {
+    pub(crate) fn load(directory: &Path, timeout: Option<Duration>) -> Self {
         let file = StateFile::new(directory, "losses.json");
         Self { record: file.read(), file, timeout, checked_ms: 0 }
     }
@@ -77,15 +82,11 @@ impl Losses {
         self.record.losses.iter().any(|loss| loss.snapshot == head.snapshot)
     }
 
-    /// The time between checks for missing heads.
-    fn interval_ms(&self) -> u64 {
-        limits::MISSING_LOOK_MS.min(self.timeout.as_millis() / 4)
-    }
-
     /// Periodically looks for heads of other branches that are not in this node's store.
     pub(crate) fn tick(&mut self, cx: &Context, term: Term) {
+        let Some(timeout) = self.timeout else { return };
         let now_ms = cx.now_ms();
-        if now_ms < self.checked_ms + self.interval_ms() {
+        if now_ms < self.checked_ms + interval_ms(timeout) {
             return;
         }
         self.checked_ms = now_ms;
@@ -111,6 +112,7 @@ impl Losses {
         term: Term,
         mut missing: Vec<Head>,
     ) {
+        let Some(timeout) = self.timeout else { return };
         let lineage = merger.lineage(machine);
         merger.enter(term);
         let is_open = |head: &Head| merger.merges.lacks_any(term, &lineage, std::slice::from_ref(head));
@@ -119,12 +121,12 @@ impl Losses {
             |head: &Head| !merger.heads.iter().any(|one| one.held.term == head.held.term && is_open(one));
         missing.retain(|head| is_open(head) && is_last(head));
         let has_changed = !(missing.is_empty() && self.record.missing.is_empty());
-        let due = self.record.missing.look(self.interval_ms(), &missing, self.timeout.as_millis());
+        let due = self.record.missing.look(interval_ms(timeout), &missing, timeout.as_millis());
         if has_changed {
             self.file.write(&cx.tasks, &self.record);
         }
         let Some(head) = due else { return };
-        let why = format!("no reachable node could rebuild it for {}", self.timeout);
+        let why = format!("no reachable node could rebuild it for {timeout}");
         let cluster = cx.cluster.clone();
         cx.spawn(async move {
             match cluster.gather(head.snapshot, Arc::new(NoProgress)).await.err()? {
