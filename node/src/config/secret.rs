@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use sustain_proto::ServiceName;
 use sustain_proto::human::decode_text;
-use sustain_store::{ClusterKeys, Secrets, TooManySecrets};
+use sustain_store::{ClusterKeys, Secrets, TooManySecrets, finish_file};
 
 use super::{Config, ServiceConfig};
 
@@ -58,7 +58,11 @@ const FILE_BYTES_MAX: u64 = 4_096;
 pub fn save_secrets(path: &Path, secrets: &Secrets) -> Result<(), SecretError> {
     let failed = |source| SecretError::File { path: path.to_owned(), source };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
-    file.write_all(secrets.format().as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
+    if let Err(error) = file.write_all(secrets.format().as_bytes()).and_then(|()| finish_file(&file)) {
+        // An incomplete file must not be taken for a backup.
+        let _ = fs::remove_file(path);
+        return Err(failed(error));
+    }
     sync_parent(path).map_err(failed)
 }
 
