@@ -65,11 +65,9 @@ pub struct ServiceConfig {
     #[serde(default, skip_serializing_if = "Election::is_default")]
     pub election: Election,
     /// How long to wait for a branch that no reachable node can rebuild before abandoning it (Δf in the paper).
-    #[serde(
-        default = "ServiceConfig::default_lost_after",
-        skip_serializing_if = "ServiceConfig::is_default_lost_after"
-    )]
-    pub lost_after: Duration,
+    /// By default only `snapctl declare-lost` abandons one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_after: Option<Duration>,
     /// The driver that runs it.
     #[serde(default)]
     pub driver: DriverKind,
@@ -252,14 +250,10 @@ impl ServiceConfig {
         Duration::from_millis(limits::CLIENT_HOLD.as_millis() as u64)
     }
 
-    /// Thirty days: a machine may be away for repair.
+    /// Never: a machine that is away may hold the only copy of a branch.
     #[must_use]
-    pub const fn default_lost_after() -> Duration {
-        Duration::from_millis(30 * 24 * 3_600_000)
-    }
-
-    fn is_default_lost_after(lost_after: &Duration) -> bool {
-        *lost_after == Self::default_lost_after()
+    pub const fn default_lost_after() -> Option<Duration> {
+        None
     }
 
     /// One loss besides the primary.

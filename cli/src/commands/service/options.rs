@@ -88,7 +88,7 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "RULE", value_parser = ["priority", "newest"])]
     election: Option<String>,
 
-    /// Abandon a branch that no reachable node can rebuild after this time [at creation: 30d]
+    /// Abandon a branch that no reachable node can rebuild after this time [at creation: only `declare-lost` does]
     #[arg(long, value_name = "TIME", value_parser = positive)]
     lost_after: Option<Duration>,
 
