@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::address::Address;
 use sustain_proto::{NodeId, ServiceName};
 
-use super::{Config, Consent, DnsRecords, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
+use super::{
+    Config, Consent, DnsRecords, Hostname, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
+};
 
 /// Everything in a node's configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,6 +38,9 @@ pub struct NodeOptions {
     /// A program, with its leading arguments, that is told of failovers, conflicts and lost protection.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notify: Vec<String>,
+    /// Further names, such as a proxy's, under which the HTTP port answers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub http_names: Vec<Hostname>,
     /// What services that are defined in the cluster may do on this host.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub allow: BTreeSet<Consent>,
@@ -62,6 +67,7 @@ pub struct NodeOptions {
 impl NodeOptions {
     pub(super) const KEYS: &[&str] = &[
         "notify",
+        "http-names",
         "allow",
         "service-address",
         "public-entry",
