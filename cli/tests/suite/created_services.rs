@@ -439,7 +439,7 @@ fn commands_warn_before_they_stop_or_endanger_a_service() {
     let programs = example(&bench);
     cluster.create_example(0, "counter", &programs, &[]);
     wait_for_text(&cluster, 2, "service ls", "counter");
-    expect(&cluster, 2, "remove node-1 --yes", 2, "run the command on one of its standbys");
+    expect(&cluster, 2, "remove node-1 --yes", 14, "has no cluster secret");
 
     cluster.kill(1);
     cluster.wait_for_peers(0);

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
-use super::{NodeSettings, ServiceSettings, overlap};
+use super::{NodeSettings, ServiceSettings, ServiceSpec, overlap};
 
 /// The source address with which a client's connections arrive in the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -74,20 +74,32 @@ impl ServiceSettings {
     /// The largest value of `max-connections`.
     pub const CONNECTIONS_MAX: u32 = 16_384;
 
-    /// Removes the forwards whose ports the node's `public-entry` does not list. Returns whether any are left.
-    pub(crate) fn keep_public_forwards(&mut self, node: &NodeSettings) -> bool {
-        let is_public =
-            |listen: SocketAddr| node.options.public_entry.iter().any(|port| port.get() == listen.port());
-        self.config.forwards.retain(|forward| is_public(forward.listen));
-        self.options.udp_forwards.retain(|forward| is_public(forward.listen));
-        !self.forwards.is_empty() || !self.udp_forwards().is_empty()
-    }
-
     /// Whether some clients reach the service without their address, neither as the source nor in a PROXY header.
     #[must_use]
     pub fn hides_addresses(&self) -> bool {
         let lacks_header = self.forwards.iter().any(|forward| !self.uses_proxy_protocol(forward.guest_port));
         !self.has_real_addresses() && (lacks_header || !self.udp_forwards().is_empty())
+    }
+}
+
+impl ServiceSpec {
+    /// The settings on a public entry node, with only the forwards that it may open. None if there are no such forwards.
+    pub(crate) fn on_public_entry(&self, node: &NodeSettings) -> Option<ServiceSettings> {
+        if !self.resolve().is_public() {
+            return None;
+        }
+        // The node's own address may be on loopback too, so this looks at the definition's.
+        let is_local = |listen: SocketAddr| listen.ip().to_canonical().is_loopback();
+        let mut spec = self.clone();
+        spec.service.forwards.retain(|forward| !is_local(forward.listen));
+        spec.options.udp_forwards.retain(|forward| !is_local(forward.listen));
+
+        let is_listed =
+            |listen: SocketAddr| node.options.public_entry.iter().any(|port| port.get() == listen.port());
+        let mut settings = spec.shown_on(node);
+        settings.config.forwards.retain(|forward| is_listed(forward.listen));
+        settings.options.udp_forwards.retain(|forward| is_listed(forward.listen));
+        (!settings.forwards.is_empty() || !settings.udp_forwards().is_empty()).then_some(settings)
     }
 }
 

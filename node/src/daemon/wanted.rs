@@ -77,8 +77,7 @@ pub(super) fn created(
                 created.unusable.push(definition)
             }
             Ok(spec) if spec.service.name == name && !definition.has_key => {
-                let mut settings = spec.shown_on(node);
-                if settings.keep_public_forwards(node) {
+                if let Some(settings) = spec.on_public_entry(node) {
                     created.public.push(Wanted {
                         settings: settings.resolve(),
                         definition: Some(definition),

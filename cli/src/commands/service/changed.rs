@@ -76,7 +76,11 @@ pub(super) fn public_entry_nodes(settings: &ServiceSettings, node: &NodeReport) 
     }
     let tcp = settings.forwards.iter().map(|forward| forward.listen);
     let udp = settings.udp_forwards().iter().map(|forward| forward.listen);
-    let ports: Vec<u16> = tcp.chain(udp).map(|listen| listen.port()).collect();
+    // A cluster on one machine has all of its forwards on loopback, at the nodes' own addresses.
+    let own = node.address.parse().ok().map(|address: SocketAddr| address.ip());
+    let is_local = |listen: &SocketAddr| listen.ip().to_canonical().is_loopback() && Some(listen.ip()) != own;
+    let ports: Vec<u16> =
+        tcp.chain(udp).filter(|listen| !is_local(listen)).map(|listen| listen.port()).collect();
     let mut names = Vec::new();
     for peer in &node.peers {
         let granted = entry_ports(&peer.view.domain).unwrap_or_default();
