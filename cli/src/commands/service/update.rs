@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::lifecycle::Outcome;
 use sustain_node::admin::services::{Changed, SetCall};
-use sustain_node::config::{DurabilityMode, ServiceSpec};
+use sustain_node::config::ServiceSpec;
 use sustain_node::internal::exit;
 use sustain_node::internal::routes::{self, UpdateCall};
 use sustain_node::operations::Failure;
@@ -50,7 +50,7 @@ pub(crate) struct UpdateArgs {
     #[arg(long)]
     appliance: bool,
 
-    /// Let the new version open connections before it is healthy, as it always can with async
+    /// Let the new version open connections before it is healthy
     ///
     /// Undoing the update does not undo what it has sent or fetched, such as mail, or answers through a tunnel.
     #[arg(long)]
@@ -131,8 +131,7 @@ fn probed_port(spec: &ServiceSpec) -> Option<NonZeroU16> {
 /// Whether the guest can reach other machines, but not during an update without --allow-downloads.
 fn holds_downloads(spec: &ServiceSpec) -> bool {
     let is_outbound = spec.service.vm.as_ref().is_some_and(|vm| vm.outbound);
-    (is_outbound || Network::of(spec) == Network::Lan)
-        && spec.settings().durability() != DurabilityMode::Async
+    is_outbound || Network::of(spec) == Network::Lan
 }
 
 impl<'a> Update<'a> {
