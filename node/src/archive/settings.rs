@@ -62,7 +62,9 @@ impl ArchiveSettings {
         read_json(&Self::path(config))
     }
 
-    pub(super) fn path(config: &Config) -> PathBuf {
+    /// The file with the settings.
+    #[must_use]
+    pub fn path(config: &Config) -> PathBuf {
         config.key_file.with_extension("archive")
     }
 

@@ -77,6 +77,8 @@ pub(super) struct PeerState {
     pub(super) is_heard: bool,
     /// Whether it cannot store this cluster's definitions: it runs an older version, or has another cluster secret.
     pub(super) is_stranger: bool,
+    /// Whether it has said that it has no cluster secret.
+    pub(super) lacks_secret: bool,
     /// For each name that was used again, the purged services that the peer has freed.
     pub(super) freed: BTreeMap<ServiceName, Hash>,
 }
@@ -236,6 +238,12 @@ impl Definitions {
         let known = self.0.known.lock();
         !known.living.contains(name)
             || known.peers.get(&peer).is_some_and(|it| it.is_heard && !it.is_stranger)
+    }
+
+    /// Whether a peer has said that it has no cluster secret.
+    #[allow(dead_code)]
+    pub(crate) fn lacks_secret(&self, peer: NodeId) -> bool {
+        self.0.known.lock().peers.get(&peer).is_some_and(|it| it.lacks_secret)
     }
 
     /// The purges that this node can carry out now.

@@ -209,6 +209,7 @@ impl Definitions {
             let is_own = |authority| self.0.credentials.authorities.contains(authority);
             self.0.known.lock().peers.entry(peer).or_default().is_stranger =
                 self.can_author() && !signatures.is_empty() && !authorities.iter().any(is_own);
+            self.0.known.lock().peers.entry(peer).or_default().lacks_secret = signatures.is_empty();
             if !self.can_author() && self.learn_authorities(cluster, peer, changes.credentials).await? {
                 continue;
             }
