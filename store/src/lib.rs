@@ -86,7 +86,7 @@ pub use state::catalog::bad_packs::BadPack;
 pub use state::keys::source::{ClusterKeys, KeySource};
 pub use state::packs::remote::RemoteChunks;
 pub use sustain_proto::StoreFormat;
-pub use sys::close::finish_file;
+pub use sys::close::{close_file, finish_file};
 pub use sys::disk;
 pub use sys::parallel::Pace;
 pub use sys::progress::{NoProgress, Progress};

@@ -12,17 +12,24 @@ use std::os::fd::IntoRawFd;
 ///
 /// # Errors
 /// If the file system has not stored the file.
-#[expect(unsafe_code, reason = "the standard library and rustix have no safe close that returns its error")]
 pub fn finish_file(file: &File) -> io::Result<()> {
+    file.sync_all()?;
+    close_file(file.try_clone()?)
+}
+
+/// Closes a file without syncing it.
+///
+/// # Errors
+/// If the file system reports a failed write.
+#[expect(unsafe_code, reason = "the standard library and rustix have no safe close that returns its error")]
+pub fn close_file(file: File) -> io::Result<()> {
     // SAFETY: This is the declaration of unistd.h.
     unsafe extern "C" {
         fn close(descriptor: c_int) -> c_int;
     }
 
-    file.sync_all()?;
-    let duplicate = file.try_clone()?.into_raw_fd();
-    // SAFETY: Nothing else owns the duplicate, and Linux releases it even if the call fails.
-    if unsafe { close(duplicate) } != 0 {
+    // SAFETY: Nothing else owns the descriptor, and Linux releases it even if the call fails.
+    if unsafe { close(file.into_raw_fd()) } != 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(())
