@@ -124,13 +124,36 @@ fn guest_must_pass_its_probe_in_an_update_and_downloads_only_with_permission() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let download = format!("exec nc 10.0.2.2 {} -e grep -q plugin", listener.local_addr().unwrap().port());
-    let outcome = run_as_update(&counter, &download, 5_000, false)(&counter);
-    assert!(outcome["undone"].is_string(), "{outcome}");
-    assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
     for mode in ["sync", "disk", "async"] {
         counter.run(&["service", "set", SERVICE, "--yes", "--durability", mode]);
+        let outcome = run_as_update(&counter, &download, 5_000, false)(&counter);
+        assert!(outcome["undone"].is_string(), "{outcome}");
+        assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "{mode}");
         let outcome = run_as_update(&counter, &download, 120_000, true);
         writeln!(counter.until("the download", || listener.accept().ok()).0, "plugin").unwrap();
         assert_eq!(outcome(&counter)["undone"], Value::Null, "{mode}");
     }
+}
+
+/// Regression: the new version of an asynchronous service fetched mail, which the undoing then discarded.
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_of_an_asynchronous_service_connects_only_once_its_update_is_committed() {
+    let cluster = Cluster::planned(1, &[]);
+    cluster.allow(0, &["outbound", "outbound-host"]);
+    let options = ["--durability", "async", "--outbound", "--probe", "http:/peek"];
+    let counter = Counter::create(started(cluster), TIMEOUT, &options);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let fetch = format!("setsid nc 10.0.2.2 {port} -e cat >/dev/null 2>&1 & sleep 2");
+
+    let outcome = run_as_update(&counter, &format!("{fetch}; exit 1"), 60_000, false)(&counter);
+    assert!(outcome["undone"].is_string(), "{outcome}");
+    counter.read("/peek");
+    assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+
+    assert_eq!(run_as_update(&counter, &fetch, 60_000, false)(&counter)["undone"], Value::Null);
+    counter.until("the connection", || listener.accept().ok());
+    counter.read("/peek");
 }

@@ -11,6 +11,6 @@ mod target;
 mod waits;
 
 pub(super) use gate::OutputGate;
-pub(super) use shared_log::{Epoch, Link, SharedLog, is_gate_disabled};
+pub(super) use shared_log::{Epoch, Link, SharedLog, TrialHold, is_gate_disabled};
 pub(super) use signals::Signals;
 pub(super) use target::{NewestSnapshot, Ports, Target, Upstream};

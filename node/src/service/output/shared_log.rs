@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -165,8 +165,30 @@ pub(crate) struct SharedLog {
     pub(crate) waits: Mutex<Waits>,
     /// The connections that pass during an update, and the time until which this node is known to be the primary.
     pub(crate) passage: Mutex<Option<(Passage, Instant)>>,
+    /// An update is on trial, so output waits even in a mode without a log.
+    is_on_trial: AtomicBool,
     /// A guest on the LAN has sent data since the driver last cleared this flag.
     pub(crate) has_lan_traffic: AtomicBool,
+}
+
+/// Holds the output of an update that is on trial. Dropping this releases none of it, so it goes with its VM.
+pub(crate) struct TrialHold(Arc<SharedLog>);
+
+impl TrialHold {
+    /// Lets the output leave: now, or with the next commit of a log.
+    pub(crate) fn commit(self) {
+        let log = self.0.clone();
+        drop(self);
+        if !log.durability().has_log() {
+            log.release_without_log();
+        }
+    }
+}
+
+impl Drop for TrialHold {
+    fn drop(&mut self) {
+        self.0.is_on_trial.store(false, SeqCst);
+    }
 }
 
 impl std::fmt::Debug for SharedLog {
@@ -178,7 +200,7 @@ impl std::fmt::Debug for SharedLog {
 impl OutputHold for SharedLog {
     fn ticket(&self) -> u64 {
         if !self.durability().holds_output() {
-            return 0;
+            return self.ticket_without_log();
         }
         let leased = self.disk.leased();
         if leased.is_some_and(|leased| leased.is_renewal_due) {
@@ -198,7 +220,11 @@ impl OutputHold for SharedLog {
             self.wake_for_checkpoint();
         }
         // The mode may have ended in between, and its last release with it.
-        if self.durability().holds_output() && !is_gate_disabled() { ticket } else { 0 }
+        if self.durability().holds_output() && !is_gate_disabled() {
+            ticket
+        } else {
+            self.ticket_without_log()
+        }
     }
 
     fn released(&self) -> u64 {
@@ -250,7 +276,7 @@ impl SharedLog {
         *self.durability.lock()
     }
 
-    /// Changes the mode. A mode without a log ends the leader and releases all output.
+    /// Changes the mode. A mode without a log ends the leader, and releases all output but that of a trial.
     pub(crate) fn set_durability(&self, durability: DurabilityMode) {
         let mut current = self.durability.lock();
         let before = std::mem::replace(&mut *current, durability);
@@ -258,6 +284,23 @@ impl SharedLog {
         drop(current);
         if before.has_log() && !durability.has_log() {
             self.lead(None);
+            self.release_without_log();
+        }
+    }
+
+    pub(crate) fn begin_trial(self: &Arc<Self>) -> TrialHold {
+        self.is_on_trial.store(true, SeqCst);
+        TrialHold(self.clone())
+    }
+
+    fn ticket_without_log(&self) -> u64 {
+        // In this order, the release at the trial's end covers the ticket.
+        let next = self.begun.load(SeqCst) + 1;
+        if self.is_on_trial.load(SeqCst) { next } else { 0 }
+    }
+
+    fn release_without_log(&self) {
+        if !self.is_on_trial.load(SeqCst) {
             self.release(self.begin());
         }
     }
@@ -599,5 +642,29 @@ impl SharedLog {
             None
         };
         self.update(|state| state.links.get(&node) == Some(&number), pass);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_output_of_a_trial_leaves_only_with_its_commit_whatever_the_mode() {
+        for mode in [DurabilityMode::Async, DurabilityMode::Sync] {
+            let log = Arc::<SharedLog>::default();
+            log.set_durability(mode);
+            let trial = log.begin_trial();
+            let undone = log.ticket();
+            log.set_durability(DurabilityMode::Async);
+            drop(trial);
+            assert!(undone > log.released() && log.ticket() == 0);
+
+            let trial = log.begin_trial();
+            let committed = log.ticket();
+            assert!(committed > log.released());
+            trial.commit();
+            assert!(committed <= log.released() && log.ticket() == 0);
+        }
     }
 }

@@ -47,7 +47,7 @@ use crate::logic::Input;
 use crate::logic::cpu::DemandMeter;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use crate::logic::throttle::Throttle;
-use crate::service::output::Signals;
+use crate::service::output::{Signals, TrialHold};
 use crate::service::types::{Symptom, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
@@ -133,6 +133,8 @@ enum Phase {
 pub(super) struct Running {
     settings: SnapshotSettings,
     vm: Box<dyn Vm>,
+    /// Follows `vm`, which must be dropped first.
+    trial: Option<TrialHold>,
     term: Term,
     origin: Option<TermOrigin>,
     parent: Option<SnapshotId>,
@@ -202,6 +204,7 @@ impl Running {
         }
         let mut running = Self {
             vm,
+            trial: None,
             term,
             origin,
             parent,
@@ -439,12 +442,16 @@ impl Running {
     /// Resumes a guest that has stayed paused after its snapshot, and saves nothing more of it.
     pub(super) fn begin_trial(&mut self) -> Result<(), SnapshotError> {
         self.phase = Phase::Trial;
+        self.trial = Some(self.settings.signals.log.begin_trial());
         self.stay_after_snapshot(false)
     }
 
     /// Ends a trial by making a snapshot of its state due.
     pub(super) fn commit_trial(&mut self) {
         self.phase = Phase::Serving;
+        if let Some(trial) = self.trial.take() {
+            trial.commit();
+        }
         self.pacer.force(self.clock.now_ms());
         self.healthy();
     }
