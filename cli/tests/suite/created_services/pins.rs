@@ -1,10 +1,10 @@
-//! The pins of a created service, which every node with its key holds.
+//! The pins of a service, which every node with its key holds.
 
 use serde_json::{Value, json};
 
 use super::{cluster, count, expect, peek};
 use crate::cluster::Cluster;
-use crate::command_failover::example;
+use crate::command_failover::{example, planned};
 use crate::guest_disk_remote::open_store;
 use crate::support::Bench;
 
@@ -137,4 +137,19 @@ fn the_record_of_an_earlier_removal_does_not_release_a_pin_that_was_set_again() 
     std::fs::remove_file(cluster.config(1).with_file_name("store").join("pins/good")).unwrap();
     cluster.spawn(1);
     [1, 0].into_iter().for_each(|node| wait_for_pins(&cluster, node, &[&good]));
+}
+
+/// Regression: such a pin stayed on its node, and was lost with it.
+#[test]
+fn the_pins_of_a_service_in_configuration_files_are_shared_too() {
+    let bench = Bench::new();
+    let mut cluster = planned(&example(&bench));
+    (0..4).for_each(|node| cluster.spawn(node));
+    cluster.server(None);
+    let pinned = cluster.wait("a pin", || cluster.at(1, &["pin", "counter@latest"]));
+    let has_pin =
+        |node| cluster.admin(node, "/v1/pins").unwrap().to_string().contains(&pinned["name"].to_string());
+    cluster.wait("the pin on another node", || has_pin(2).then_some(()));
+    cluster.try_at(2, &["unpin", pinned["name"].as_str().unwrap()]).unwrap();
+    cluster.wait("its removal", || (!has_pin(1)).then_some(()));
 }

@@ -8,13 +8,6 @@ use sustain_proto::{Held, PinName, SnapshotId};
 
 use super::table::{Pin, PinReport, PinTable};
 
-/// The pins that a service shares.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scope {
-    Rollbacks,
-    All,
-}
-
 /// What a store contains.
 #[derive(Debug, Default)]
 pub(crate) struct Stock {
@@ -42,7 +35,7 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     /// Enters the pins that have appeared in the store, and with `releases` also those that have vanished.
-    pub(crate) fn observe(&mut self, stock: &Stock, scope: Scope, releases: bool) {
+    pub(crate) fn observe(&mut self, stock: &Stock, releases: bool) {
         let found = stock.pins.iter().map(|(name, snapshot)| (name.clone(), self.identify(name, *snapshot)));
         let found = found.collect();
         let before = std::mem::replace(&mut self.stored, found);
@@ -50,9 +43,6 @@ impl Mirror {
             if releases && self.stored.get(name) != Some(pin) {
                 self.table.release(pin);
             }
-        }
-        if scope == Scope::Rollbacks {
-            return;
         }
         for (name, pin) in &self.stored {
             let awaits_removal = self.table.is_released(pin) && before.get(name) == Some(pin);

@@ -7,5 +7,5 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use mirror::{Edit, Mirror, Scope, Stock};
+pub(crate) use mirror::{Edit, Mirror, Stock};
 pub(crate) use table::{Pin, PinReport, PinTable};

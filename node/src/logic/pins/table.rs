@@ -61,10 +61,6 @@ impl From<PinTable> for Vec<(Pin, State)> {
 }
 
 impl PinTable {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// All pins, including the released ones.
     pub(crate) fn pins(&self) -> impl Iterator<Item = &Pin> {
         self.0.keys()

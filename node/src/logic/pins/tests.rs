@@ -31,7 +31,7 @@ impl Node {
     }
 
     fn check(&mut self) {
-        self.mirror.observe(&self.stock, Scope::All, true);
+        self.mirror.observe(&self.stock, true);
         let wanted: BTreeSet<Held> = self.mirror.table.set_pins().map(|(pin, _)| pin.snapshot).collect();
         let mut pins = self.stock.pins.clone();
         self.mirror.apply(&self.stock, |edit| {

@@ -4,18 +4,18 @@ use sustain_proto::{Held, PinName, ServiceName};
 use sustain_store::internal::removed_pins;
 use sustain_store::{PinError, Store, error_chain};
 
-use crate::logic::pins::{Edit, Mirror, Pin, Scope, Stock};
+use crate::logic::pins::{Edit, Mirror, Pin, Stock};
 use crate::service::command::CheckedPins;
 
 /// Updates the table and the store from each other. A pin that the store has removed is released.
-pub(super) fn check(store: &Store, service: &ServiceName, mut mirror: Mirror, scope: Scope) -> CheckedPins {
+pub(super) fn check(store: &Store, service: &ServiceName, mut mirror: Mirror) -> CheckedPins {
     let stock = read_stock(store, service, &mirror)
         .and_then(|stock| forget_lost(store, service, &stock, &mut mirror).map(|()| stock));
     let stock = match stock {
         Ok(stock) => stock,
         Err(error) => return CheckedPins { mirror, report: None, error: Some(error_chain(&error)) },
     };
-    mirror.observe(&stock, scope, store.control_key(service).is_some());
+    mirror.observe(&stock, store.control_key(service).is_some());
     let mut error = None;
     mirror.apply(&stock, |edit| {
         let outcome = match edit {

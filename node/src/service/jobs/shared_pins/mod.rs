@@ -1,4 +1,4 @@
-//! The pins that every node with a service's key holds: those of rollbacks, and all pins of a created service.
+//! The pins that every node with a service's key holds.
 //!
 //! ```text
 //! store ◀── check ──▶ table ◀── peers ──▶ the tables of the other nodes
@@ -19,7 +19,7 @@ use super::Context;
 use super::state_file::StateFile;
 use crate::clock::millis;
 use crate::limits::{PINS_CHECK, PINS_WAITING_MAX};
-use crate::logic::pins::{Mirror, Pin, PinReport, Scope};
+use crate::logic::pins::{Mirror, Pin, PinReport};
 use crate::service::command::{CheckedPins, Command, PinCommand};
 use crate::service::control::ControlClient;
 use crate::service::handle::ServiceHandle;
@@ -43,7 +43,6 @@ pub(crate) fn proof(control_key: &[u8; 32], pins: &[SharedPin]) -> blake3::Hash 
 }
 
 pub(crate) struct SharedPins {
-    scope: Scope,
     mirror: Mirror,
     /// The contents of `file`.
     saved: Mirror,
@@ -78,7 +77,6 @@ impl SharedPins {
             mirror.stored.insert(name, pin);
         }
         Self {
-            scope: Scope::Rollbacks,
             mirror,
             saved,
             file,
@@ -95,7 +93,6 @@ impl SharedPins {
 
     /// Shares all of the service's pins from now on.
     pub(crate) fn share_all(&mut self, cx: &Context, handle: ServiceHandle) {
-        self.scope = Scope::All;
         let cluster = cx.cluster.clone();
         let store = cx.store.clone();
         let reports = self.report.subscribe();
@@ -137,8 +134,7 @@ impl SharedPins {
 
     /// Starts a comparison with the store, if one is due.
     pub(crate) fn tick(&mut self, cx: &Context) {
-        let is_unused = self.scope == Scope::Rollbacks && self.mirror.table.is_empty();
-        let is_due = !self.waiting.is_empty() || (!is_unused && cx.now_ms() >= self.due_ms);
+        let is_due = !self.waiting.is_empty() || cx.now_ms() >= self.due_ms;
         if self.checking.is_some() || !is_due {
             return;
         }
@@ -152,9 +148,8 @@ impl SharedPins {
             // A record of such a pin's removal may be that of the earlier one.
             mirror.stored.retain(|_, pin| !self.mirror.table.is_set_again(pin));
         }
-        let scope = self.scope;
         cx.tasks.spawn_blocking(move || {
-            let checked = check::check(&store, &service, mirror, scope);
+            let checked = check::check(&store, &service, mirror);
             let _ = inbox.blocking_send(Command::Pins(PinCommand::Checked(Box::new(checked))));
         });
     }

@@ -1,4 +1,4 @@
-//! The background work for the pins of a created service: telling the peers, and fetching pinned snapshots.
+//! The background work for the pins of a service: telling the peers, and fetching pinned snapshots.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
