@@ -3,10 +3,11 @@
 use clap::Args;
 use sustain_inspect::{CatError, cat};
 use sustain_node::internal::exit;
-use sustain_node::operations::{self, Failure};
+use sustain_node::operations::Failure;
 use sustain_proto::RegionName;
 use sustain_store::error_chain;
 
+use crate::commands::files::opened::{Opened, exit_code};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::sizes::size;
@@ -41,11 +42,10 @@ pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Res
         return Err(Failure::new(exit::USAGE, "`cat` prints raw bytes and does not support JSON")
             .with_hint("omit --json; `snapctl log SERVICE --json` describes snapshots"));
     }
-    let store = selection.readable_store()?;
-    let reader = operations::open(&store, &snapshot_name::absolute(selection, &args.snapshot)?)?;
+    let Opened { reader, is_current } = Opened::named(&args.snapshot, selection, output)?;
     let mut out = output.data()?;
     match cat(&reader, &args.region, args.offset, args.length, &mut out) {
-        Ok(_) => Ok(exit::SUCCESS),
+        Ok(_) => Ok(exit_code(is_current)),
         Err(CatError::Write(error)) => Err(Output::write_failure(&error)),
         Err(CatError::Read(fault)) => Err(Failure::of(&fault, fault.source.kind())),
         Err(error @ CatError::NoRegion { .. }) => {

@@ -8,11 +8,12 @@ use sustain_inspect::{
     DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare_disks,
 };
 use sustain_node::internal::exit;
-use sustain_node::operations::{self, Failure};
+use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, escaped};
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::error_chain;
 
+use crate::commands::files::opened::{Opened, exit_code};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -56,9 +57,16 @@ struct Differences {
 }
 
 pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let store = selection.readable_store()?;
-    let before = operations::open(&store, &snapshot_name::absolute(selection, &args.before)?)?;
-    let after = Arc::new(operations::open(&store, &snapshot_name::absolute(selection, &args.after)?)?);
+    // In this order, a name such as `web@-1` counts back from the snapshot that `web@latest` has brought about.
+    let Opened { reader, mut is_current } = Opened::named(&args.after, selection, output)?;
+    let after = Arc::new(reader);
+    let before = if args.before == args.after {
+        after.clone()
+    } else {
+        let opened = Opened::named(&args.before, selection, output)?;
+        is_current &= opened.is_current;
+        Arc::new(opened.reader)
+    };
     let bar = Bar::new("diff", output.is_json());
     let compared = compare_disks(&before, &after, &bar);
     bar.finish();
@@ -72,7 +80,7 @@ pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Re
     let service = after.manifest().service.clone();
     let found = Differences { service, before: before.snapshot(), after: after.snapshot(), regions };
     output.result(&found, |found| describe(found, args.all))?;
-    Ok(exit::SUCCESS)
+    Ok(exit_code(is_current))
 }
 
 fn describe(found: &Differences, all: bool) -> String {

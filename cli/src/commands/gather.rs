@@ -25,7 +25,7 @@ use crate::text;
 /// Every chunk is verified. Either all files are written, identical to what was pushed, or none is. A node first
 /// fetches missing data from all nodes that have it, in parallel; fetched data is kept if the command is interrupted.
 /// If the newest known snapshot is unavailable, SERVICE@latest selects the newest complete one, and the command
-/// reports which snapshots it skipped and why.
+/// reports which snapshots it skipped and why, and exits with 3.
 ///
 /// Example: snapctl --store ./states gather mail@latest --to ./restored
 #[derive(Debug, Args)]
@@ -81,11 +81,13 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
     };
     bar.finish();
     let value = value?;
+    let mut code = exit::SUCCESS;
     for skipped in value["passed_over"].as_array().into_iter().flatten() {
+        code = exit::PARTIAL;
         output.message(&describe_skipped(skipped));
     }
     output.result(&value, describe)?;
-    Ok(exit::SUCCESS)
+    Ok(code)
 }
 
 /// Lets the daemon fetch the snapshot, and writes it from its store, for a directory that the daemon cannot use.

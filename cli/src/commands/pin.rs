@@ -15,8 +15,11 @@ use crate::text;
 
 /// Keep a snapshot until it is unpinned
 ///
-/// Neither `rebase` nor `gc` removes a pinned snapshot. Every node that has the key of a created service holds its
+/// Neither `rebase` nor `gc` removes a pinned snapshot. Every node that has the key of a service holds its
 /// pins: the command waits up to 5 s for them, and names those that do. Other pins apply to this store only.
+///
+/// For the latest snapshot of a running service, the guest first syncs. If the snapshot may lack recent writes, it is
+/// pinned all the same, and the command exits with 3.
 ///
 /// Example: snapctl --store ./states pin mail@latest --name before-upgrade
 #[derive(Debug, Args)]
@@ -47,7 +50,7 @@ pub(crate) fn pin(args: PinArgs, selection: &Selection, output: &Output) -> Resu
         lines.extend(list("warnings").map(|warning| format!("warning: {warning}")));
         lines.join("\n")
     })?;
-    Ok(exit::SUCCESS)
+    Ok(if value["current"] == false { exit::PARTIAL } else { exit::SUCCESS })
 }
 
 /// List the pins, by name
@@ -77,8 +80,7 @@ fn describe(value: &Value) -> String {
 
 /// Remove the pin from a snapshot
 ///
-/// The next `rebase` or `gc` removes data that only this pin retained. A pin of a created service or of a rollback is
-/// removed on every node.
+/// The next `rebase` or `gc` removes data that only this pin retained. A pin of a service is removed on every node.
 ///
 /// Example: snapctl --store ./states unpin before-upgrade
 #[derive(Debug, Args)]

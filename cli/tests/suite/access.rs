@@ -1,5 +1,6 @@
 //! `console`, `exec`, `export` and `doctor`.
 
+mod current;
 mod doctor;
 mod exec;
 mod export;

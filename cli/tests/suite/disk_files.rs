@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::json;
 use sustain_testkit::host::{Need, lacks};
 
-use crate::support::{Bench, PROGRAM, flip, pack_of, patch, snapctl};
+use crate::support::{Bench, PROGRAM, flip, pack_of, patch, run_of, snapctl};
 
 /// The offset of partition 2 in [`CLOUD`].
 const ROOT_OFFSET: u64 = 4 << 20;
@@ -39,6 +39,16 @@ pub(crate) fn shell(bench: &Bench, script: &str) {
     }
     let output = command.args(["-ec", &script]).current_dir(bench.path("")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+/// Runs `snapctl` with the caller's access to files, but not as root.
+pub(crate) fn as_another_user() -> Command {
+    if !rustix::process::geteuid().is_root() {
+        return snapctl();
+    }
+    let mut command = run_of("unshare".as_ref());
+    command.args(["--map-user=1234", "--map-group=1234", PROGRAM]);
+    command
 }
 
 fn push(bench: &Bench) -> serde_json::Value {
@@ -72,7 +82,7 @@ fn ls_finds_the_root_partition_and_shows_names_exactly() {
         expect(&bench, "ls web", 0, "partition 3 (ext4, 2.0 MiB, label data)"),
         "empty\netc\nlost+found\n"
     );
-    assert_eq!(expect(&bench, "ls web:/empty", 0, "reading only partition 2"), "");
+    assert_eq!(expect(&bench, "ls web:/empty", 3, "reading only partition 2"), "");
     expect(&bench, "ls web:/etc", 0, "$'a:\\351\\033[2J\\nb'\nhostname\nlink\n");
     expect(&bench, "ls web --partition 1", 0, "grub");
     expect(&bench, "ls web --partition data", 0, "volumes");
@@ -117,7 +127,7 @@ fn cp_places_copies_and_explains_refusals() {
         ("cp ./name web:/etc", 2, "does not accept --store"),
         ("ls web@latest:etc", 2, "absolute path in the guest"),
         ("ls web --partition 9", 10, "label boot"),
-        ("ls web --partition 4", 1, "unknown format"),
+        ("ls web --partition 4", 1, "(empty"),
         ("ls web --region ram", 10, "it has: disk0"),
         ("ls shop", 10, "snapshots of: web"),
     ] {
@@ -141,11 +151,13 @@ fn an_unreadable_root_is_named_and_no_other_partition_takes_its_place() {
     shell(&bench, "mke2fs -qF -text4 -d root -Eoffset=8388608,nodiscard disk 2M");
     push(&bench);
     expect(&bench, "ls web", 2, "not clear which partition");
-    patch(&bench.path("disk"), 8 << 20, &[0; 4_096]);
+    patch(&bench.path("disk"), 8 << 20, &vec![0; 2 << 20]);
     for (offset, magic, code, text) in [
         (0, &b"LUKS\xBA\xBE"[..], 1, "cannot read partition 2 (LUKS encryption"),
         (512, b"LABELONE", 1, "cannot read partition 2 (LVM"),
         (0, b"XFSB", 1, "cannot read partition 2 (XFS"),
+        (1_024, b"\x10\x20\xF5\xF2", 1, "cannot read partition 2 (F2FS"),
+        (2_000, b"anything", 1, "cannot read partition 2 (unknown format"),
         (1_080, b"\x53\xEF", 13, "the superblock is inconsistent"),
     ] {
         patch(&bench.path("disk"), ROOT_OFFSET, &[0; 4_096]);
@@ -158,7 +170,7 @@ fn an_unreadable_root_is_named_and_no_other_partition_takes_its_place() {
     expect(&bench, "ls web", 1, "bigalloc");
     shell(&bench, "mke2fs -qF -text4 -Ofast_commit disk 8M; debugfs -w -R 'feature needs_recovery' disk");
     push(&bench);
-    expect(&bench, "ls web", 0, "fast commits cannot be replayed");
+    expect(&bench, "ls web", 3, "fast commits cannot be replayed");
 }
 
 /// Builds a disk whose root has an `/etc/fstab`, and further partitions that it names in different ways.
@@ -211,6 +223,125 @@ fn paths_are_those_that_the_guest_sees() {
     expect(&bench, "ls web:/data", 0, "docker");
 }
 
+/// Builds a disk with a root, a BIOS boot partition, swap, an EFI partition in `/etc/fstab`, and an empty partition.
+const SPARE: &str = r#"
+    mkdir -p root/etc root/efi root/srv/tank; echo 'UUID=AB12-CD34 /efi vfat' >root/etc/fstab
+    truncate -s 14M disk
+    printf '%s\n' 'label: gpt' 2MiB,2MiB 4MiB,1MiB,21686148-6449-6E6F-744E-656564454649 \
+        5MiB,1MiB 6MiB,1MiB,U 8MiB,4MiB | sfdisk --quiet --no-tell-kernel disk
+    mke2fs -qF -text4 -d root -Eoffset=2097152,nodiscard disk 2M"#;
+
+/// Regression: a partition of an unknown format counted as holding nothing.
+#[test]
+fn a_copy_that_may_leave_out_a_partition_does_not_succeed() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    let bench = Bench::new();
+    shell(&bench, SPARE);
+    let disk = bench.path("disk");
+    patch(&disk, 4 << 20, b"boot loader");
+    patch(&disk, (5 << 20) + 4_086, b"SWAPSPACE2");
+    patch(&disk, (6 << 20) + 82, b"FAT32");
+    push(&bench);
+    expect(&bench, "cp web:/srv whole", 0, "copied");
+    expect(&bench, "ls web:/srv/tank", 0, "");
+    expect(&bench, "ls web:/srv/tank/photo", 10, "no such file");
+
+    patch(&disk, 10 << 20, b"a pool of ZFS");
+    push(&bench);
+    let report: serde_json::Value = expect(&bench, "cp web:/srv part --json", 3, "").parse().unwrap();
+    assert_eq!(json!([report["problem_count"], report["problems"][0]["path"]]), json!([1, "/srv/tank"]));
+    for (words, code, text) in [
+        ("cp web:/ all", 3, "error: /: partition 5 (unknown format"),
+        ("ls web:/srv/tank", 3, "error: /srv/tank: partition 5"),
+        ("ls web:/srv/tank/photo", 1, "may be on partition 5"),
+        ("cp web:/photos photos", 1, "may be on partition 5"),
+        ("cp web:/etc etc", 0, "copied 1 file"),
+        ("cp web:/ root-alone --partition 1", 0, "copied 1 file"),
+    ] {
+        expect(&bench, words, code, text);
+    }
+
+    // A readable partition is left out as well if its place is unknown.
+    shell(&bench, &format!("rm -r disk root; {CLOUD}"));
+    push(&bench);
+    expect(&bench, "cp web:/ cloud", 3, "label data");
+}
+
+/// Regression: the copies belonged to root, and came back unreadable for their application.
+#[test]
+fn root_keeps_owners_and_another_user_is_told_that_they_are_lost() {
+    if lacks(Need::E2fsprogs) || lacks(Need::OtherUser) {
+        return;
+    }
+    let bench = Bench::new();
+    shell(
+        &bench,
+        "mkdir -p root/mail; cd root/mail; echo hello >1; chmod 600 1; ln -s 1 2; chown -hR 1000:1001 .",
+    );
+    shell(&bench, "mke2fs -qF -d root disk 2M");
+    push(&bench);
+    expect(&bench, "cp web:/mail mail", 0, "copied");
+    shell(&bench, "test $(stat -c %u:%g mail mail/* | sort -u) = 1000:1001");
+
+    // In a user namespace, the caller can have any ID, and root can give files to nobody else.
+    let copy_as = |user: &str, to: &str| {
+        let mut command = run_of("unshare".as_ref());
+        command.args([&format!("--map-user={user}"), &format!("--map-group={user}"), PROGRAM]);
+        command.args(["--store", "store", "--json", "cp", "web:/mail", to]).current_dir(bench.path(""));
+        let output = command.output().unwrap();
+        (output.status.code(), serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap())
+    };
+    let (code, report) = copy_as("1234", "by-user");
+    assert!(code == Some(0) && report["warnings"][0]["reason"].to_string().contains("1000:1001"), "{report}");
+    let (code, report) = copy_as("0", "squashed");
+    assert!(code == Some(3) && report["problem_count"] == 3, "{report}");
+}
+
+/// Makes `close` fail for each file that was written in the directory `share`, as on a share whose server is full.
+const FAILING_CLOSE: &str = r#"
+    mkdir share; cat >close.c <<'END'
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int close(int fd) {
+    char link[64], path[4096] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    int fails = readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/share/") && fcntl(fd, F_GETFL) & O_ACCMODE;
+    int result = syscall(SYS_close, fd);
+    if (fails) errno = EIO;
+    return fails ? -1 : result;
+}
+END
+    cc -shared -fPIC -o close.so close.c"#;
+
+#[test]
+fn a_file_that_cannot_be_closed_fails_the_command_and_replaces_nothing() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    let bench = Bench::new();
+    shell(&bench, &format!("{FAILING_CLOSE}\nmkdir root; echo new >root/file; mke2fs -qF -d root disk 2M"));
+    push(&bench);
+    let old = bench.write("share/disk0", b"old");
+    for words in [
+        "cp web:/file share/new",
+        "cp web:/file share/disk0 --force",
+        "export web --format raw --to share/disk0 --yes",
+        "gather web@latest --to share --force",
+    ] {
+        let mut command = command(&bench);
+        let output =
+            command.env("LD_PRELOAD", bench.path("close.so")).args(words.split(' ')).output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{words}: {output:?}");
+        assert!(fs::read(&old).unwrap() == b"old" && !bench.path("share/new").exists(), "{words}");
+    }
+}
+
 /// Builds a disk with ACLs, and with attributes in the inode, in a block and in an inode of their own.
 const ATTRIBUTES: &str = r#"
     mkdir -p root/shared; echo secret >root/key; chmod 600 root/key; setfacl -m u:33:rw root/key
@@ -233,13 +364,17 @@ fn cp_keeps_acls_and_attributes_or_narrows_the_mode_and_says_so() {
     expect(&bench, "cp web:/ out --keep-owners", 0, "/ping: its attribute security.capability is left out");
     let describe = "getfacl -n key denied shared plain; getfattr -d key plain; stat -c %a shared";
     shell(&bench, &format!("(cd root; {describe}) >before; (cd out; {describe}) >after; diff before after"));
-    expect(
-        &bench,
-        "cp web:/key key",
-        0,
-        "its ACL is left out (it needs --keep-owners); the copy has mode 0600",
-    );
-    expect(&bench, "cp web:/denied denied", 0, "the copy has mode 0600");
+    for name in ["key", "denied"] {
+        let mut copy = as_another_user();
+        copy.args(["--store", "store", "cp", &format!("web:/{name}"), name]).current_dir(bench.path(""));
+        let output = copy.output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{said}");
+        assert!(
+            said.contains("its ACL is left out (it needs --keep-owners); the copy has mode 0600"),
+            "{said}"
+        );
+    }
     expect(&bench, "cp web:/ping ping", 0, "its setuid and setgid bits are left out");
     shell(&bench, "test $(stat -c %a key denied ping | tr -d '\\n') = 600600755; getfattr -n user.small key");
 }

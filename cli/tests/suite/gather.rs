@@ -167,13 +167,16 @@ fn the_newest_complete_snapshot_is_gathered_and_skipped_ones_are_reported() {
     let reaches =
         |status: &Value| status["peers"].as_array().unwrap().iter().all(|peer| peer["reachable"] == true);
     cluster.wait("the others", || cluster.status(1).filter(reaches));
-    let gathered = cluster.wait("the gather", || cluster.at(1, &gather));
+    let run =
+        || snapctl().args(gather).arg("--json").arg("--config").arg(cluster.config(1)).output().unwrap();
+    let output = cluster.wait("the gather", || Some(run()).filter(|_| out.join("ram").exists()));
+    assert_eq!(output.status.code(), Some(3));
+    let gathered: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(gathered["snapshot"], first.as_str());
     assert_eq!(gathered["passed_over"][0]["snapshot"], newest.as_str(), "{gathered}");
     assert!(gathered["passed_over"][0]["reason"].as_str().unwrap().contains("pack"), "{gathered}");
     assert!(fs::read(out.join("ram")).unwrap() == content);
-    let stderr = snapctl().args(gather).arg("--config").arg(cluster.config(1)).output().unwrap();
-    let stderr = String::from_utf8_lossy(&stderr.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stderr.contains("skipped the newer snapshot") && stderr.contains(&newest), "{stderr}");
     // An explicit ID never falls back to another snapshot.
     assert!(cluster.at(1, &["gather", &newest, "--to", out.to_str().unwrap()]).is_none());

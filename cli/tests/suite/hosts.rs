@@ -88,31 +88,6 @@ fn a_guest_that_never_comes_up_is_not_safe() {
 }
 
 #[test]
-fn a_pin_in_disk_mode_uses_the_freeze_and_warns_if_the_guest_cannot_sync() {
-    let counter = Counter::on_fake_vm(started(fake_vm::planned(3)), &["--durability", "disk"]);
-    counter.wait_until_safe();
-    let tell = |request: &str| assert_eq!(fake_vm::ask(counter.entry(0), request).unwrap(), "ok");
-    tell("block programs");
-    tell("cache 1 0");
-    let image = counter.directory().join("export.raw");
-    let export = format!("export {SERVICE}@latest --to {}", image.display());
-    counter.until("an export without a warning", || {
-        let _ = fs::remove_file(&image);
-        Some(run(&counter, 1, &export)).filter(|(code, printed)| *code == 0 && !printed.contains("warning"))
-    });
-    assert_eq!(fs::read(&image).unwrap()[fake_vm::offset_of(1)], 1);
-    tell("block everything");
-    for node in [0, 1] {
-        let (code, printed) = run(&counter, node, &format!("pin {SERVICE}@latest --name on-{node}"));
-        assert!(code == 0 && printed.contains("warning"), "{printed}");
-        assert!(
-            printed.contains("could not be told to sync") || printed.contains("no new snapshot"),
-            "{printed}"
-        );
-    }
-}
-
-#[test]
 fn of_two_drains_at_once_one_is_refused_and_the_drained_node_is_not_called_lost() {
     let mut counter = Counter::on_fake_vm(started(fake_vm::planned(3)), &SYNC);
     counter.wait_until_safe();

@@ -62,6 +62,7 @@ fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
         cluster.spawn(node);
     }
     cluster.create_example(0, SERVICE, &programs, &["--interval", "1h"]);
+    crate::recovery::export(&cluster, &bench.path("recovery"));
     cluster.try_at(0, &["archive", "set", bench.path("archive").to_str().unwrap()]).unwrap();
     let seq = || cluster.admin(0, "/v1/status").unwrap()["services"][0]["running_seq"].as_u64().unwrap();
     let latest = format!("{SERVICE}@latest");
@@ -82,17 +83,24 @@ fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
         let mut command = run_of(&cluster.programs[0]);
         command.args(arguments).arg("--config").arg(cluster.config(node)).output().unwrap()
     };
-    let warnings = |name| {
+    let outcomes = |name| {
         let file = bench.path(name).with_extension("raw");
-        let pin = run(1, &["pin", &latest, "--name", name]);
-        let export = run(1, &["export", SERVICE, "--region", "state", "--to", file.to_str().unwrap()]);
-        assert!(pin.status.success() && export.status.success(), "{pin:?} {export:?}");
-        // The archive may also refuse an upload while snapshots fail.
-        let upload = run(0, &["archive", "run"]);
-        [pin.stdout, export.stderr, upload.stderr]
-            .map(|text| String::from_utf8_lossy(&text).contains("may lack recent writes"))
+        let pin = ["pin", &latest, "--name", name];
+        let export = ["export", SERVICE, "--region", "state", "--to", file.to_str().unwrap()];
+        let commands = [(1, &pin[..]), (1, &export), (0, &["archive", "run"])];
+        let outputs = std::thread::scope(|scope| {
+            let running = commands.map(|(node, arguments)| scope.spawn(move || run(node, arguments)));
+            running.map(|command| command.join().unwrap())
+        });
+        outputs.map(|output| {
+            let text = [output.stdout, output.stderr].concat();
+            (output.status.code(), String::from_utf8_lossy(&text).contains("may lack recent writes"))
+        })
     };
-    assert_eq!(warnings("fresh"), [false; 3]);
+    assert_eq!(outcomes("fresh"), [(Some(0), false); 3]);
     fs::write(fault, "").unwrap();
-    assert_eq!(warnings("old"), [true; 3]);
+    let [pin, export, (upload_code, has_upload_warned)] = outcomes("old");
+    assert_eq!([pin, export], [(Some(3), true); 2]);
+    // The archive may also refuse an upload while snapshots fail.
+    assert!(upload_code != Some(0) && has_upload_warned);
 }

@@ -44,5 +44,5 @@ pub use status::{
     Conflict, ConflictKind, DrillOutcome, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem,
     RestoreProof, ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
-pub(crate) use types::{Flag, Life, Notes, PulseBits, Symptom, VmSettings, application, vitals};
+pub(crate) use types::{Flag, Life, PulseBits, Symptom, VmSettings, application, vitals};
 pub(crate) use types::{hardware_of, requests, with_running_hardware};

@@ -1,6 +1,7 @@
 //! Random read access to a disk and to its partitions.
 
-use sustain_proto::partitions::read_table;
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::partitions::{Partition, read_table};
 
 use crate::view::{ChunkFault, RegionView};
 
@@ -11,6 +12,11 @@ pub(crate) trait Bytes {
 
     /// Fills `buf` from `offset`; bytes past the end are zero.
     fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), ChunkFault>;
+
+    /// The first offset from this one on that is not known to be in a hole.
+    fn skip_holes(&self, offset: u64) -> u64 {
+        offset
+    }
 }
 
 impl Bytes for RegionView {
@@ -23,6 +29,10 @@ impl Bytes for RegionView {
         buf[read..].fill(0);
         Ok(())
     }
+
+    fn skip_holes(&self, offset: u64) -> u64 {
+        self.next_data(offset).unwrap_or(u64::MAX)
+    }
 }
 
 /// A range of a disk as an image of its own.
@@ -31,6 +41,25 @@ pub(crate) struct Window<'a> {
     pub(crate) disk: &'a dyn Bytes,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
+}
+
+impl Window<'_> {
+    /// Whether all its bytes are zero.
+    pub(crate) fn is_blank(&self) -> Result<bool, ChunkFault> {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut at = 0;
+        loop {
+            at = self.disk.skip_holes(self.offset + at) - self.offset;
+            if at >= self.bytes {
+                return Ok(true);
+            }
+            self.read(at, &mut buffer)?;
+            if buffer.iter().any(|byte| *byte != 0) {
+                return Ok(false);
+            }
+            at += CHUNK_BYTES as u64;
+        }
+    }
 }
 
 impl Bytes for Window<'_> {
@@ -46,13 +75,14 @@ impl Bytes for Window<'_> {
     }
 }
 
-/// Lists the partitions with their numbers, as far as they are within the disk. A disk without a valid table has none.
-pub(crate) fn partitions(disk: &dyn Bytes) -> Result<Vec<(u32, Window<'_>)>, ChunkFault> {
+/// Lists the partitions with their contents, as far as they are within the disk. A disk without a valid table has none.
+pub(crate) fn partitions(disk: &dyn Bytes) -> Result<Vec<(Partition, Window<'_>)>, ChunkFault> {
     let table = read_table(disk.bytes(), &mut |offset, buffer| disk.read(offset, buffer))?;
     let mut windows = Vec::new();
     for partition in table.into_iter().flat_map(|table| table.partitions) {
         let bytes = partition.bytes.min(disk.bytes().saturating_sub(partition.offset));
-        windows.push((partition.number, Window { disk, offset: partition.offset, bytes }));
+        let window = Window { disk, offset: partition.offset, bytes };
+        windows.push((partition, window));
     }
     Ok(windows)
 }

@@ -31,6 +31,10 @@ impl Bytes for Padded {
         buf[read..].fill(0);
         Ok(())
     }
+
+    fn skip_holes(&self, offset: u64) -> u64 {
+        if offset < self.0.len() as u64 { offset } else { u64::MAX }
+    }
 }
 
 /// Attributes every block of an image, and reads its files. Must not panic.

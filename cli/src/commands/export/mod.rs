@@ -16,11 +16,12 @@ use sustain_node::admin::access::{
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::{RegionName, ServiceName, SnapshotId};
-use sustain_store::Progress;
+use sustain_store::{Progress, finish_file};
 use sustain_vmdriver::{REGION_DISK, REGION_UEFI_VARIABLES};
 
 use self::staged::Staged;
 use crate::commands::archive::source::{ArchiveSource, Located};
+use crate::commands::files::opened::{exit_code, is_current};
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -32,8 +33,9 @@ use crate::text;
 /// Write the disk of a snapshot as a qcow2 or raw image
 ///
 /// The service keeps running. The image holds the disk as a power cut at the time of the snapshot would have left it;
-/// stop the service first for a cleanly unmounted one. A node fetches the data that it lacks from the others. Every
-/// chunk is verified, and the file appears only when it is complete.
+/// stop the service first for a cleanly unmounted one. For the latest snapshot, the guest first syncs, and the command
+/// exits with 3 if the image may lack recent writes. A node fetches the data that it lacks from the others. Every chunk
+/// is verified, and the file appears only when it is complete.
 ///
 /// Example: snapctl export web --to web.qcow2
 #[derive(Debug, Args)]
@@ -92,6 +94,8 @@ struct Report {
     snapshot: SnapshotId,
     seq: u64,
     time_ms: u64,
+    /// False if the latest snapshot was asked for, and this one may lack recent writes.
+    current: bool,
     path: String,
     format: Format,
     /// The size of the disk.
@@ -134,6 +138,7 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
         snapshot: exported.snapshot,
         seq: exported.seq,
         time_ms: exported.time_ms,
+        current: is_current(&exported, &call, &target, selection),
         path: args.to.display().to_string(),
         format,
         bytes: exported.region_bytes.first().copied().unwrap_or(0),
@@ -142,7 +147,7 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
         seconds: started.elapsed().as_secs_f64(),
     };
     output.result(&report, describe)?;
-    Ok(exit::SUCCESS)
+    Ok(exit_code(report.current))
 }
 
 fn describe(report: &Report) -> String {
@@ -264,7 +269,7 @@ impl Receiver<'_> {
             image.staged = converted;
         }
         for file in &self.files {
-            file.staged.file.sync_all().map_err(|error| write_failure(&file.path, &error))?;
+            finish_file(&file.staged.file).map_err(|error| write_failure(&file.path, &error))?;
         }
         if self.bar.cancelled() {
             return Err(interrupted());

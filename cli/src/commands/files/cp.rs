@@ -11,9 +11,10 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, quoted_path};
 
+use super::opened::exit_code;
 use super::report::{self, Origin, Reported};
 use super::source::{Location, SourceArgs, location_or_file, parse_location};
-use super::upload::Upload;
+use super::upload::{Owners, Upload};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -24,8 +25,8 @@ use crate::text;
 ///
 /// Reads ext2, ext3 and ext4 from the snapshot's disk, without a mount or a running guest. Links in PATH are followed
 /// within the guest, and those below it are copied as links. The copy keeps hard links, holes, times, permissions and
-/// users' extended attributes, and a warning names whatever it leaves out. Nothing is written outside DEST. If some
-/// files cannot be copied, the command names them and exits with 3.
+/// users' extended attributes, and for root also owners and ACLs. A warning names whatever it leaves out. Nothing is
+/// written outside DEST. If the copy may lack files, a partition or recent writes, the command exits with 3.
 ///
 /// With a local source and SERVICE:/PATH as DEST, the files go into the running guest, which needs qemu-guest-agent and
 /// tar. They appear there when all have arrived. As with `docker cp`, DIR/. stands for the contents of a directory.
@@ -51,7 +52,8 @@ pub(crate) struct CpArgs {
     #[arg(long, short)]
     force: bool,
 
-    /// Keep numeric owners, groups and ACLs; out of a guest, this usually needs root
+    /// Keep numeric owners, groups and ACLs, as root does by default; into a guest, also for the caller's own files,
+    /// and with the modes of the source
     #[arg(long)]
     keep_owners: bool,
 
@@ -114,13 +116,14 @@ pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Resu
     }
     let mut started = Instant::now();
     args.source.read(selection, output, |file_system, origin| {
-        let options = CopyOptions { replaces: args.force, keeps_owners: args.keep_owners };
-        let mut code = exit::SUCCESS;
+        let keeps_owners = args.keep_owners || rustix::process::geteuid().is_root();
+        let options = CopyOptions { replaces: args.force, keeps_owners };
+        let mut code = exit_code(origin.current);
         for path in &paths {
             let bar = Bar::without_total("copy", output.is_json());
             let copied = copy(file_system, path, destination, options, &bar);
             bar.finish();
-            let copied = copied.map_err(|error| report::failure(path, &error))?;
+            let copied = copied.map_err(|error| report::failure(path, &error, &origin))?;
             let report = Report {
                 origin: origin.clone(),
                 path: path.display().to_string(),
@@ -172,7 +175,7 @@ fn copy_in(
         destination: &path,
         container: args.container.as_deref(),
         replaces: args.force,
-        keeps_owners: args.keep_owners,
+        owners: Owners::of_caller(args.keep_owners),
     };
     upload.run(selection, output)
 }
@@ -185,10 +188,12 @@ fn print(source: &SourceArgs, path: &Path, selection: &Selection, output: &Outpu
         )
         .with_hint("omit --json, or name a path"));
     }
-    source.read(selection, output, |file_system, _| match stream(file_system, path, &mut output.data()?) {
-        Ok(()) => Ok(exit::SUCCESS),
-        Err(FileError::Write(error)) => Err(Output::write_failure(&error)),
-        Err(error) => Err(report::failure(path, &error)),
+    source.read(selection, output, |file_system, origin| {
+        match stream(file_system, path, &mut output.data()?) {
+            Ok(()) => Ok(exit_code(origin.current)),
+            Err(FileError::Write(error)) => Err(Output::write_failure(&error)),
+            Err(error) => Err(report::failure(path, &error, &origin)),
+        }
     })
 }
 

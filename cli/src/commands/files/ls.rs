@@ -9,10 +9,10 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde::Serialize;
 use sustain_inspect::internal::{FileInfo, InodeKind};
-use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::quoted;
 
+use super::opened::exit_code;
 use super::report::{self, Origin, Reported};
 use super::source::SourceArgs;
 use crate::exit_codes::EXIT_CODES;
@@ -24,7 +24,7 @@ use crate::text;
 ///
 /// Reads ext2, ext3 and ext4 from the snapshot's disk, without a mount or a running guest. Without a path, it lists the
 /// top directory. Names are quoted as for a shell. To list services or snapshots, use `snapctl service ls` or `snapctl
-/// log`.
+/// log`. The command exits with 3 if the list may lack files or recent writes.
 ///
 /// Example: snapctl ls --long 'web@2h ago:/etc/nginx'
 #[derive(Debug, Args)]
@@ -69,9 +69,10 @@ struct Entry {
 pub(crate) fn run(args: &LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let path = args.source.location.path.as_deref().unwrap_or(Path::new("/"));
     args.source.read(selection, output, |file_system, origin| {
-        let listing = file_system.list(path).map_err(|error| report::failure(path, &error))?;
+        let listing = file_system.list(path).map_err(|error| report::failure(path, &error, &origin))?;
         let problems = report::remarks(&listing.problems, "error", output);
         let problem_count = listing.problems.count;
+        let is_whole = origin.current && problem_count == 0;
         if output.is_json() {
             let entries = listing.files.iter().map(entry).collect();
             let report =
@@ -85,7 +86,7 @@ pub(crate) fn run(args: &LsArgs, selection: &Selection, output: &Output) -> Resu
                 output.line(&quoted(&file.name))?;
             }
         }
-        Ok(if problem_count == 0 { exit::SUCCESS } else { exit::PARTIAL })
+        Ok(exit_code(is_whole))
     })
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod cp;
 pub(crate) mod ls;
+pub(super) mod opened;
 mod report;
 mod source;
 mod upload;

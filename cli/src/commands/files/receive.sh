@@ -1,10 +1,11 @@
 # shellcheck shell=sh
 # Runs in a guest, and puts the file or directory NAME from the tar archive on standard input at DESTINATION. Nothing
 # changes there until the archive's last member, MARK, has arrived. The script prints the path of the copy.
-# Arguments: DESTINATION NAME file|directory NEW_NAME MARK keep|replace source|existing gnu|any CONTAINER
+# Arguments: DESTINATION NAME file|directory NEW_NAME MARK keep|replace source|existing gnu|any CONTAINER OWN
 #
 # The copy gets NEW_NAME in a directory that exists, which takes only its contents if that is empty. The next words say
-# what happens to existing files, whose owner and mode a replaced file gets, and which tar the archive needs.
+# what happens to existing files, whose mode a replaced file gets, and which tar the archive needs. Files whose owner is
+# OWN are the caller's own, and get the owner of their place.
 set -eu
 target=$1
 name=$2
@@ -15,6 +16,7 @@ existing=$6
 owners=$7
 format=$8
 container=$9
+own=${10}
 
 warn() {
     echo "warning: $*" >&2
@@ -73,13 +75,29 @@ check_kinds() {
     fi
 }
 
-# adopt FROM TO: prepares a copy to take the place of TO. One that belongs to root gets the owner of that.
+# inherit FROM TO: prepares a copy for a new place. The caller's own files get the owner of the directory there.
+inherit() {
+    [ -n "$own" ] && [ "$(stat -c %u:%g "$1")" = "$own" ] || return 0
+    owner=$(stat -c %u:%g "${2%/*}/.")
+    if [ "$owner" != 0:0 ] && [ "$owner" != "$own" ]; then
+        find "$1" -user "${own%:*}" -group "${own#*:}" -exec chown -h "$owner" {} +
+        [ "$own" = 0:0 ] || warn "${2#"$root"} gets its directory's owner $owner; --keep-owners keeps $own"
+    elif [ "$own" = 0:0 ] && [ -n "$(find "$1" ! -perm -004 | head -n 1)" ]; then
+        warn "${2#"$root"} has files that only root can read; a copy by root keeps their owners"
+    fi
+}
+
+# adopt FROM TO: prepares a copy to take the place of TO. One that belongs to root or the caller gets the owner of that.
 adopt() {
     old_mode=$(stat -c %a "$2")
     new_mode=$(stat -c %a "$1")
-    if [ "$(stat -c %u:%g "$1")" = 0:0 ] && [ "$(stat -c %u:%g "$2")" != 0:0 ]; then
-        chown "$(stat -c %u:%g "$2")" "$1"
-    fi
+    old_owner=$(stat -c %u:%g "$2")
+    new_owner=$(stat -c %u:%g "$1")
+    case $new_owner in
+    "$old_owner") ;;
+    0:0 | "$own") chown "$old_owner" "$1" ;;
+    *) warn "${2#"$root"} now belongs to $new_owner instead of $old_owner" ;;
+    esac
     # A copy that is no more open than the existing file keeps its mode.
     if [ "$owners" = source ] || { [ "$old_mode" != "$new_mode" ] && [ $((0$new_mode & ~0$old_mode)) = 0 ]; }; then
         [ "$old_mode" = "$new_mode" ] || warn "${2#"$root"} now has the mode $new_mode instead of $old_mode"
@@ -102,6 +120,7 @@ place() {
         fi
         adopt "$1" "$2"
     fi
+    is_file "$2" || inherit "$1" "$2"
     mv -fT "$1" "$2"
 }
 
@@ -137,6 +156,8 @@ mirror() {
         each_entry "$1" "$2" mirror
         chown "$(stat -c %u:%g "$2")" "$1"
         chmod "$(stat -c %a "$2")" "$1"
+    else
+        inherit "$1" "$2"
     fi
 }
 

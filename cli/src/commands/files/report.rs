@@ -21,6 +21,8 @@ pub(super) struct Origin {
     pub(super) snapshot: SnapshotId,
     pub(super) seq: u64,
     pub(super) time_ms: u64,
+    /// False if the files may lack writes that the requested snapshot should have.
+    pub(super) current: bool,
     pub(super) partition: Option<u32>,
     pub(super) partitions: Vec<Volume>,
 }
@@ -69,17 +71,25 @@ pub(super) fn exit_code(error: &FileError) -> u8 {
         FileError::NotRegular | FileError::Special | FileError::Exists(_) | FileError::Collides(_) => {
             exit::USAGE
         }
-        FileError::Unreadable(_) | FileError::Elsewhere(_) => exit::FAILURE,
+        FileError::Unreadable(_) | FileError::Elsewhere(_) | FileError::Unplaced(_) => exit::FAILURE,
         FileError::Unsupported(_) | FileError::LinkLoop | FileError::Write(_) => exit::FAILURE,
         FileError::Cancelled => exit::INTERRUPTED,
     }
 }
 
 /// Describes the failure to do something with a path in the guest.
-pub(super) fn failure(path: &Path, error: &FileError) -> Failure {
+pub(super) fn failure(path: &Path, error: &FileError, origin: &Origin) -> Failure {
+    if !origin.current && matches!(error, FileError::NotFound) {
+        let what = format!("{}: it is not in this snapshot, which may lack recent writes", quoted(path));
+        return Failure::new(exit::PARTIAL, what)
+            .with_hint("`snapctl exec` reads files from the running guest");
+    }
     let hint = match error {
         FileError::Read(fault) => return Failure::of(fault, fault.source.kind()),
         FileError::Damaged(_) | FileError::Unsupported(_) | FileError::Unreadable(_) => EXPORT_HINT,
+        FileError::Unplaced(_) => {
+            "--partition reads one partition of ext4, and `snapctl export` writes the disk for other tools"
+        }
         FileError::Elsewhere(_) => "`snapctl exec` reads files from the running guest",
         FileError::Collides(_) => "copy to a file system that distinguishes the names",
         FileError::NotFound | FileError::NotDirectory | FileError::LinkLoop | FileError::Special => {

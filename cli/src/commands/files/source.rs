@@ -8,20 +8,19 @@ use std::sync::Arc;
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use sustain_inspect::internal::{Disk, DiskError, FileSystem, Volume, stream};
-use sustain_node::admin::access::{ExportCall, ExportDecoder, ExportEvent, export_from_store};
-use sustain_node::internal::{exit, routes};
-use sustain_node::operations::{self, Failure};
-use sustain_proto::{RegionName, SnapshotId};
+use sustain_node::admin::access::ExportCall;
+use sustain_node::internal::exit;
+use sustain_node::operations::Failure;
+use sustain_proto::RegionName;
 use sustain_store::{SnapshotReader, error_chain};
 use sustain_vmdriver::REGION_DISK;
 
+use super::opened::Opened;
 use super::report::{self, Origin};
 use crate::commands::archive::source::{ArchiveSource, Located};
-use crate::interrupt::Interrupt;
 use crate::output::Output;
-use crate::progress::Bar;
 use crate::snapshot_name;
-use crate::target::{Selection, Target};
+use crate::target::Selection;
 
 const SMALL_FILE_BYTES_MAX: usize = 4 << 20;
 
@@ -92,19 +91,16 @@ impl SourceArgs {
         let Located { scratch: _scratch, target, service, snapshot } =
             self.archive.locate(&self.location.snapshot, selection, output)?;
         let call = ExportCall::new(service, snapshot, Vec::new());
-        let reader = Arc::new(open_snapshot(selection, &target, &call, output)?);
+        let Opened { reader, mut is_current } = Opened::at(&target, &call, selection, output)?;
+        let reader = Arc::new(reader);
         drop(target);
         let disk = Disk::open(reader.clone(), &self.region)
             .map_err(|fault| Failure::of(&fault, fault.source.kind()))?;
         let disk = disk.ok_or_else(|| no_region(&reader, &self.region))?;
         let file_system =
             disk.file_system(self.partition.as_deref()).map_err(|error| disk_failure(&error, &disk))?;
-        let volume = file_system.volume;
-        let is_unreached =
-            |other: &&Volume| other.may_hold_files() && file_system.volumes().all(|it| it != *other);
-        let others = listed(disk.volumes().iter().filter(is_unreached));
-        // A mount point that `/etc/fstab` does not name looks like an empty directory.
-        if self.partition.is_none() && !others.is_empty() {
+        if !file_system.unplaced.is_empty() {
+            let others = listed(file_system.unplaced.iter().copied());
             let reached = listed(file_system.volumes());
             output.message(&format!("note: reading only {reached}; --partition selects another: {others}"));
         }
@@ -112,6 +108,7 @@ impl SourceArgs {
             output.message(&format!(
                 "warning: the guest's last changes may be missing, because {what} cannot be replayed"
             ));
+            is_current = false;
         }
         let manifest = reader.manifest();
         let origin = Origin {
@@ -119,7 +116,8 @@ impl SourceArgs {
             snapshot: reader.snapshot(),
             seq: manifest.seq,
             time_ms: manifest.time_ms,
-            partition: volume.number,
+            current: is_current,
+            partition: file_system.volume.number,
             partitions: disk.volumes().to_vec(),
         };
         work(&file_system, origin)
@@ -152,59 +150,6 @@ pub(crate) fn read_small_file(
             Err(error) if report::exit_code(&error) == exit::NOT_FOUND => Ok(None),
             Err(error) => Err(Failure::new(report::exit_code(&error), error_chain(&error))),
         }
-    })
-}
-
-fn open_snapshot(
-    selection: &Selection,
-    target: &Target,
-    call: &ExportCall,
-    output: &Output,
-) -> Result<SnapshotReader, Failure> {
-    // The store is opened first, to leave a rebase little time to drop the fetched snapshot.
-    let store = match target {
-        Target::Store(store) => store.clone(),
-        Target::Daemon(_) => selection.readable_store()?,
-    };
-    let snapshot = fetch(target, call, output)?;
-    operations::open(&store, &snapshot.to_string())
-}
-
-/// Chooses the snapshot through an export of no regions. A daemon also completes it in its store.
-fn fetch(target: &Target, call: &ExportCall, output: &Output) -> Result<SnapshotId, Failure> {
-    // There is nothing to clean up yet, so Ctrl-C keeps its default action.
-    let bar = Bar::with_interrupt("fetch", output.is_json(), Interrupt::default());
-    let mut opened = None;
-    let mut sink = |event, _: &[u8]| {
-        match event {
-            ExportEvent::Fetching { bytes, bytes_total } => bar.show("fetch", bytes, bytes_total),
-            ExportEvent::Skipped { snapshot, reason } => {
-                output
-                    .message(&format!("warning: skipped the newer snapshot {}: {reason}", snapshot.short()));
-            }
-            ExportEvent::Opened(exported) => {
-                if let Some(warning) = &exported.warning {
-                    output.message(&format!("warning: {warning}"));
-                }
-                opened = Some(exported.snapshot);
-            }
-            ExportEvent::Failed(failure) => return Err(failure),
-            _ => {}
-        }
-        Ok(())
-    };
-    let mut decoder = ExportDecoder::default();
-    let outcome = match target {
-        Target::Store(store) => export_from_store(store, call, &mut sink),
-        Target::Daemon(client) => {
-            client.post_streamed(routes::EXPORT, call, |part| decoder.push(part, &mut sink))
-        }
-    };
-    bar.finish();
-    outcome?;
-    opened.ok_or_else(|| {
-        Failure::new(exit::UNREACHABLE, "the daemon ended the request early")
-            .with_hint("check that it is running, and run the command again")
     })
 }
 

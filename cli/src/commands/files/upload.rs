@@ -28,7 +28,41 @@ pub(super) struct Upload<'a> {
     pub(super) destination: &'a Path,
     pub(super) container: Option<&'a str>,
     pub(super) replaces: bool,
-    pub(super) keeps_owners: bool,
+    pub(super) owners: Owners,
+}
+
+/// Whom the copies belong to. The ID of a person on this machine means nothing in a guest, so the caller's own files
+/// get the owner of their place there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owners {
+    /// Every file keeps its owner and its mode.
+    Source,
+    /// Root is copying. Files keep their owners, except for those of the user and group that have called `sudo`.
+    Root { sudo: Option<(u32, u32)> },
+    /// Another user is copying, and all files count as that user's.
+    User,
+}
+
+impl Owners {
+    pub(super) fn of_caller(keeps_owners: bool) -> Self {
+        let id = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+        if keeps_owners {
+            Self::Source
+        } else if rustix::process::geteuid().is_root() {
+            Self::Root { sudo: id("SUDO_UID").filter(|user| *user != 0).zip(id("SUDO_GID")) }
+        } else {
+            Self::User
+        }
+    }
+
+    /// The owner that the caller's own files have in the archive, or an empty text.
+    fn own(self) -> String {
+        match self {
+            Self::Source | Self::Root { sudo: None } => String::new(),
+            Self::Root { sudo: Some((user, group)) } => format!("{user}:{group}"),
+            Self::User => "0:0".to_owned(),
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -93,7 +127,7 @@ impl Upload<'_> {
         let last = stager.host.write(&mark, "")?;
         let mut parcels = Vec::new();
         for (source, tree) in self.sources.iter().zip(trees) {
-            let parcel = Parcel::pack(&stager.host, tree, format, self.keeps_owners, Some(&last))?;
+            let parcel = Parcel::pack(&stager.host, tree, format, self.owners != Owners::User, Some(&last))?;
             room.take(parcel.size()).map_err(|failure| {
                 Failure::new(exit::FAILURE, format!("cannot copy {}: {}", quoted_path(source), failure.error))
             })?;
@@ -115,9 +149,10 @@ impl Upload<'_> {
                 utf8(name_of_copy(source))?,
                 &mark,
                 if self.replaces { "replace" } else { "keep" },
-                if self.keeps_owners { "source" } else { "existing" },
+                if self.owners == Owners::Source { "source" } else { "existing" },
                 if format == Format::Exact { "gnu" } else { "any" },
                 self.container.unwrap_or_default(),
+                &self.owners.own(),
             ];
             let part = Part { label, content: Content::Stream(parcel.stream.clone()) };
             let Answer { data: to, warnings: more } = stager.send(&command, &part)?;

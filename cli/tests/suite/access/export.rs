@@ -102,10 +102,10 @@ fn a_node_that_holds_only_fragments_exports_the_newest_snapshot() {
     assert!(fs::read(&image).unwrap() == fs::read(&disk).unwrap());
     assert_fails(at(&cluster, holder, &["export", "shop", "--to"]).arg(bench.path("shop.raw")), 10, "shop");
 
-    // The store of a stopped node is read directly.
+    // The store of a stopped node is read directly, although the others may have a later snapshot.
     cluster.kill(0);
     fs::remove_file(&image).unwrap();
-    succeeds(&mut at(&cluster, 0, &export));
+    assert_fails(&mut at(&cluster, 0, &export), 3, "the node is not running");
     assert!(fs::read(&image).unwrap() == fs::read(&disk).unwrap());
 }
 

@@ -4,12 +4,14 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use sustain_testkit::host::{Need, lacks};
 use sustain_testkit::process::output;
 
 use super::{assert_fails, at, succeeds, text};
 use crate::cluster::Cluster;
 use crate::command_failover::{example, planned};
-use crate::support::{Bench, noise};
+use crate::disk_files::as_another_user;
+use crate::support::{Bench, noise, snapctl};
 use crate::trees::{differences, generate};
 
 const FILES: &str =
@@ -25,8 +27,12 @@ struct Copier<'a> {
 impl Copier<'_> {
     /// The last word is a path below the directory `guest`.
     fn cp(&self, line: &str) -> Command {
+        self.cp_by(snapctl(), line)
+    }
+
+    fn cp_by(&self, mut command: Command, line: &str) -> Command {
         let (words, destination) = line.rsplit_once(' ').unwrap();
-        let mut command = at(self.cluster, self.node, &["cp"]);
+        command.env_remove("SUDO_UID").arg("--config").arg(self.cluster.config(self.node)).arg("cp");
         command.current_dir(self.home).args(words.split(' '));
         command.arg(format!("counter:{}/guest/{destination}", self.home.display()));
         command
@@ -91,7 +97,33 @@ impl Copier<'_> {
             let found = differences(&self.home.join(&name), &self.home.join("guest").join(&name), 0);
             assert!(found.is_empty(), "seed {seed}: {}", found.concat());
         }
-        assert!(self.warnings("tree-1 plain").contains("ACLs are left out without --keep-owners"));
+        self.shell("touch shared; setfacl -m u:33:r shared");
+        let plain = self.cp_by(as_another_user(), "shared plain").output().unwrap();
+        assert!(text(&plain.stderr).contains("ACLs are left out without --keep-owners"), "{plain:?}");
+    }
+
+    /// Regression: every new file belonged to root, so that its application could not read it.
+    fn files_stay_readable_for_their_application(&self) {
+        self.shell(
+            "mkdir -p mail own/inner guest/box; touch mail/kept mail/system own/inner/letter guest/box/old scan
+            chmod 600 mail/* own/inner/letter scan; chown 70:71 mail mail/kept
+            chown 80:81 guest/box guest/box/old; chown 90:91 scan",
+        );
+        let owners = |paths: &str| self.shell(&format!("cd guest; echo $(stat -c %u:%g {paths})"));
+        assert_eq!(self.warnings("mail box"), "");
+        assert_eq!(owners("box/mail box/mail/kept box/mail/system").trim(), "70:71 70:71 0:0");
+        assert!(self.warnings("--force mail/kept box/old").contains("70:71 instead of 80:81"));
+        assert_eq!(owners("box/old").trim(), "70:71");
+
+        // The files of a user get the owner of their place, also through sudo.
+        succeeds(&mut self.cp_by(as_another_user(), "own box"));
+        assert_eq!(owners("box/own box/own/inner/letter").trim(), "80:81 80:81");
+        for line in ["scan box", "--force scan box/old"] {
+            succeeds(self.cp(line).envs([("SUDO_UID", "90"), ("SUDO_GID", "91")]));
+        }
+        assert_eq!(owners("box/scan box/old").trim(), "80:81 70:71");
+        let to_root = self.cp_by(as_another_user(), "own own").output().unwrap();
+        assert!(text(&to_root.stderr).contains("only root can read"), "{to_root:?}");
     }
 }
 
@@ -110,6 +142,9 @@ fn files_reach_the_guest_from_a_standby_as_they_are() {
     cluster.wait("a command", || answers().then_some(()));
     copier.paths_mean_what_they_mean_to_docker();
     copier.trees_arrive_whole();
+    if !lacks(Need::OtherUser) {
+        copier.files_stay_readable_for_their_application();
+    }
 
     fs::write(home.join("large"), noise(1, 9 << 20)).unwrap();
     for node in [primary, copier.node] {

@@ -49,7 +49,8 @@ fn guest_that_panics_is_rebooted_with_a_notification_also_by_a_successor() {
         });
     };
     wait_for_remedy(&counter);
-    counter.run(&["pin", &format!("{SERVICE}@latest")]);
+    // The dead guest cannot sync, but the pin still waits for a new snapshot.
+    assert!(counter.try_at(counter.primary(), &["pin", &format!("{SERVICE}@latest")]).is_err());
     counter.wait_for_voters(3);
     counter.kill_primary();
     wait_for_remedy(&counter);

@@ -1,4 +1,4 @@
-//! The routes that set, list and remove pins. For a created service, they wait briefly for the other nodes.
+//! The routes that set, list and remove pins. For a service, they wait briefly for the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use sustain_proto::NodeId;
 use sustain_store::NamedPin;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::current::{Place, wait_for_current};
+use super::current::{Current, Place, wait_for_disk};
 use super::lifecycle::control;
 use super::state::AdminState;
 use super::types::Warned;
@@ -28,12 +28,14 @@ pub struct Pinned {
     pub pin: NamedPin,
     /// The names of the nodes that have the snapshot and have pinned it.
     pub held_by: Vec<String>,
+    /// False if the latest snapshot was asked for, and this one may lack recent writes. A warning says why.
+    pub current: bool,
 }
 
 pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<Warned<Pinned>, Failure> {
-    let mut warnings = Vec::new();
+    let mut current = Current::Newest;
     if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok()) {
-        warnings.extend(wait_for_current(&state, &service, Place::ThisNode).await);
+        current = wait_for_disk(&state, &service, Place::ThisNode).await;
     }
     if let Some(pin) = awaited(&state).await.iter().find(|pin| Some(&pin.name) == call.name.as_ref()) {
         return Err(Failure::new(
@@ -44,8 +46,10 @@ pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<Warned<
     }
     let store = state.store.clone();
     let pin = blocking(move || upkeep::pin(&store, &call)).await?;
+    let mut warnings = Vec::from_iter(current.shortfall(&pin.service, pin.seq));
+    let current = warnings.is_empty();
     let mut held_by = vec![state.config.name.clone()];
-    if state.definitions.get(&pin.service).is_some() {
+    if state.definitions.get(&pin.service).is_some() || state.handle_of(&pin.service).is_ok() {
         match share(&state, &pin).await {
             Ok((shared, answers)) => {
                 for status in state.cluster.peers() {
@@ -61,7 +65,7 @@ pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<Warned<
     }
     held_by.sort();
     warnings.sort();
-    Ok(Warned { result: Pinned { pin, held_by }, warnings })
+    Ok(Warned { result: Pinned { pin, held_by, current }, warnings })
 }
 
 /// Says why a peer does not hold a pin, unless the peer is not meant to.
@@ -153,10 +157,10 @@ async fn awaited(state: &AdminState) -> Vec<NamedPin> {
     awaited
 }
 
-/// The current pins of each created service.
+/// The current pins of each service.
 async fn reports(state: &AdminState) -> Vec<(ServiceHandle, PinReport)> {
     let mut reports = Vec::new();
-    for entry in state.table.entries().into_iter().filter(|entry| entry.settings.is_created) {
+    for entry in state.table.entries() {
         if let Some(report) = report_of(&entry.handle).await {
             reports.push((entry.handle, report));
         }

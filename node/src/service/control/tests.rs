@@ -180,6 +180,12 @@ fn lifecycle_requests_of_version_7_are_frozen() {
 }
 
 #[test]
+fn lifecycle_requests_of_version_9_are_frozen() {
+    assert_json("lifecycle-request-9", &[Request::Sync(7)]);
+    assert_json("lifecycle-response-9", &[Ok::<_, Failure>(Progress::Synced)]);
+}
+
+#[test]
 fn the_outcome_of_an_undone_update_is_frozen() {
     let outcome = Outcome {
         undone: Some("unhealthy".to_owned()),

@@ -23,6 +23,8 @@ pub(crate) enum Request {
     Save,
     /// Begins the garbage collection with this random ID on the primary, or asks for its progress if it has begun.
     Collect(u64),
+    /// Begins or polls the sync with this random ID, in which the guest writes its cache back to its disk.
+    Sync(u64),
 }
 
 /// The contents of a cloud-init seed.
@@ -91,6 +93,8 @@ pub(crate) enum Progress {
     /// This snapshot will be the first that includes all work so far. There is none while the VM does not run.
     Saving(Option<Held>),
     Collected(Freed),
+    /// The disk has all that the guest wrote before the request.
+    Synced,
 }
 
 /// The result of a garbage collection on a service's primary.

@@ -1,11 +1,14 @@
-//! Runs the commands in a guest with which disk mode gets cached writes onto its disk.
+//! Runs the commands in a guest that get its cached writes onto its disk.
 
 use std::io;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use sustain_store::error_chain;
-use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, Vm};
+use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, Power, Vm};
+use tokio::sync::oneshot;
+
+use crate::limits::GUEST_SYNC_PATIENCE;
 
 /// The time between two attempts to reach a guest's agent.
 const RETRY_MS: u64 = 2_000;
@@ -70,16 +73,36 @@ impl Script {
     }
 }
 
-/// Makes a guest write its cache back, on a thread of its own. An agent that runs no shell, as on Windows and by
-/// default in the RHEL family, freezes and thaws the file systems instead. Returns none if the guest has no agent.
+/// Makes a guest write its cache back. An agent that runs no shell, as on Windows and by default in the RHEL family,
+/// freezes and thaws the file systems instead.
+fn sync(agent: &dyn GuestAgent, timeout: Duration) -> Result<(), GuestError> {
+    match Script::SYNC.run(agent, timeout) {
+        Ok(exit) if exit.code == Some(0) => Ok(()),
+        // The guest is busy, and a freeze would stop its programs for as long.
+        Err(error @ (GuestError::Deadline { .. } | GuestError::Silent { .. })) => Err(error),
+        _ => agent.flush(),
+    }
+}
+
+/// Syncs a guest on a thread of its own. Returns none if the guest has no agent.
 pub(super) fn start_sync(vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> {
     let agent = vm.guest_agent().ok()?;
-    Attempt::start(timeout, move || match Script::SYNC.run(&*agent, timeout) {
-        Ok(exit) if exit.code == Some(0) => true,
-        // The guest is busy, and a freeze would stop its programs for as long.
-        Err(GuestError::Deadline { .. } | GuestError::Silent { .. }) => false,
-        _ => agent.flush().is_ok(),
-    })
+    Attempt::start(timeout, move || sync(&*agent, timeout).is_ok())
+}
+
+/// Syncs a guest on a thread of its own, which sends the outcome. Snapshots and checkpoints continue meanwhile.
+pub(in crate::service) fn sync_and_answer(vm: &mut dyn Vm, answer: oneshot::Sender<Result<(), String>>) {
+    let is_diskless = vm.hardware().is_some_and(|hardware| hardware.disk_bytes.is_none());
+    // The caller may have gone, and learns of a thread that has not started from the dropped sender.
+    if is_diskless || vm.power() == Power::Off {
+        let _ = answer.send(Ok(()));
+        return;
+    }
+    let agent = vm.guest_agent();
+    let _ = thread::Builder::new().name("errand".to_owned()).spawn(move || {
+        let outcome = agent.and_then(|agent| sync(&*agent, GUEST_SYNC_PATIENCE));
+        let _ = answer.send(outcome.map_err(|error| error_chain(&error)));
+    });
 }
 
 /// One run of a script. Its thread returns whether the script has succeeded.

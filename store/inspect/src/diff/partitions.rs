@@ -30,7 +30,8 @@ pub struct PartitionDiff {
 pub(crate) fn map<B: Bytes>(disk: &B, changed: &[Span]) -> Result<Vec<PartitionDiff>, ChunkFault> {
     let mut diffs = Vec::new();
     let mut file_systems = 0;
-    for (number, window) in partitions(disk)? {
+    for (partition, window) in partitions(disk)? {
+        let number = partition.number;
         let offset = window.offset;
         let span = Span { offset, bytes: window.bytes };
         let relative =

@@ -8,11 +8,11 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use sustain_store::Progress;
+use sustain_store::{Progress, close_file};
 
 use super::destination::Destination;
 use super::error::{FileError, Remarks};
-use super::file_system::{FileSystem, LastLink, Node, Spot, checked_name};
+use super::file_system::{FileSystem, LastLink, Node, ROOT, Spot, checked_name};
 use super::host::Directory;
 use super::metadata::{Metadata, left_out};
 use crate::ext4::{Attribute, Budget, InodeKind};
@@ -74,6 +74,8 @@ pub fn copy(
         visited: HashSet::new(),
         originals: HashMap::new(),
         original_bytes: 0,
+        has_named_omission: false,
+        has_named_owner: false,
         copied: Copied { path: path.clone(), ..Copied::default() },
     };
     let place = Place { guest: source.to_owned(), host: path, relative: name.iter().collect() };
@@ -132,6 +134,10 @@ struct Copier<'a> {
     /// The first copy of each inode that has several names, by the numbers of its volume and of the inode.
     originals: HashMap<(usize, u32), PathBuf>,
     original_bytes: usize,
+    /// Whether the problems name the volumes that are left out.
+    has_named_omission: bool,
+    /// Whether the warnings say that owners are lost.
+    has_named_owner: bool,
     copied: Copied,
 }
 
@@ -144,6 +150,7 @@ impl Copier<'_> {
         place: &Place,
     ) -> Result<(), FileError> {
         node.inode.check_unencrypted()?;
+        self.check_owner(node, place);
         let exists = parent.has(name)?;
         if exists && !self.options.replaces {
             return Err(FileError::Exists(place.host.clone()));
@@ -195,7 +202,12 @@ impl Copier<'_> {
         place: &Place,
     ) -> Result<(), FileError> {
         let from = self.from;
+        if node.spot == ROOT {
+            self.check_omission(place);
+        }
+        let mut is_empty = true;
         let outcome = from.image(node.spot).entries(&node.inode, &mut |entry| {
+            is_empty = false;
             self.check_cancelled()?;
             self.entry_budget.spend(1)?;
             let name = match checked_name(entry.name) {
@@ -218,7 +230,34 @@ impl Copier<'_> {
                 outcome => self.copied.problems.tolerate(&place.guest, outcome),
             }
         });
+        if is_empty {
+            self.check_omission(place);
+        }
         self.copied.problems.tolerate(&place.guest, outcome)
+    }
+
+    /// Reports the first directory in which an unplaced volume may be mounted.
+    fn check_omission(&mut self, place: &Place) {
+        if self.has_named_omission {
+            return;
+        }
+        if let Some(omission) = self.from.omission_at(&place.guest) {
+            self.copied.problems.add(&place.guest, omission);
+            self.has_named_omission = true;
+        }
+    }
+
+    /// Reports the first file whose copy loses an owner other than root.
+    fn check_owner(&mut self, Node { inode, .. }: &Node, place: &Place) {
+        if self.options.keeps_owners || self.has_named_owner {
+            return;
+        }
+        if inode.uid != 0 && inode.uid != rustix::process::geteuid().as_raw() {
+            let owner = format!("{}:{}", inode.uid, inode.gid);
+            let what = format!("it belongs to {owner}, but only a copy by root keeps the owners of files");
+            self.copied.warnings.add(&place.guest, what);
+            self.has_named_owner = true;
+        }
     }
 
     /// Creates anything but a directory, as a hard link if its inode has been copied before.
@@ -237,8 +276,7 @@ impl Copier<'_> {
         match inode.kind {
             InodeKind::File => {
                 let file = parent.create_file(name)?;
-                self.fill(node, &file).inspect_err(|_| parent.discard(name))?;
-                self.set_metadata(node, file.as_fd(), place)
+                self.write_file(node, file, place).inspect_err(|_| parent.discard(name))
             }
             InodeKind::Link => {
                 parent.create_symbolic_link(name, &self.from.image(node.spot).target(inode)?)?;
@@ -275,6 +313,13 @@ impl Copier<'_> {
             self.copied.warnings.add(&place.guest, difference);
         }
         Ok(())
+    }
+
+    fn write_file(&mut self, node: &Node, file: File, place: &Place) -> Result<(), FileError> {
+        self.fill(node, &file)?;
+        self.set_metadata(node, file.as_fd(), place)?;
+        // A network share may report a failed write only now.
+        Ok(close_file(file)?)
     }
 
     fn fill(&mut self, Node { spot, inode }: &Node, file: &File) -> Result<(), FileError> {

@@ -39,8 +39,8 @@ impl Disk {
 
     pub(crate) fn new(bytes: Box<dyn Bytes>) -> Result<Self, ChunkFault> {
         let mut volumes = Vec::new();
-        for (number, window) in partitions(&*bytes)? {
-            volumes.push(Volume::probe(Some(number), window)?);
+        for (partition, window) in partitions(&*bytes)? {
+            volumes.push(Volume::probe(Some(&partition), window)?);
         }
         if volumes.is_empty() {
             volumes.push(Volume::probe(None, Window { disk: &*bytes, offset: 0, bytes: bytes.bytes() })?);
@@ -61,9 +61,13 @@ impl Disk {
     pub fn file_system(&self, partition: Option<&str>) -> Result<FileSystem<'_>, DiskError> {
         let Some(name) = partition else {
             let mut root = self.root()?;
+            let mut mounted = Vec::new();
             for line in read_fstab(&root)? {
-                self.mount(&mut root, &line)?;
+                if self.mount(&mut root, &line)? {
+                    mounted.push(line);
+                }
             }
+            root.unplaced = self.unplaced(root.volume, &mounted);
             return Ok(root);
         };
         let is_wanted = |volume: &&Volume| match name.parse() {
@@ -77,12 +81,30 @@ impl Disk {
         }
     }
 
-    /// Applies a line of `/etc/fstab`. A guest would fail to mount at a point that does not exist.
-    fn mount<'a>(&'a self, root: &mut FileSystem<'a>, line: &Line) -> Result<(), ChunkFault> {
+    /// The volumes that may hold files, and for which none of these mounts accounts.
+    fn unplaced(&self, root: &Volume, mounts: &[Line]) -> Vec<&Volume> {
+        let mut unplaced: Vec<&Volume> = self.volumes.iter().filter(|volume| *volume != root).collect();
+        unplaced.retain(|volume| !matches!(volume.content, Content::NoFiles(_)));
+        for line in mounts {
+            if let Some(named) = self.volumes.iter().find(|volume| is_named(volume, &line.source)) {
+                unplaced.retain(|volume| *volume != named);
+            } else if !matches!(line.source, Source::Bind(_) | Source::Elsewhere) {
+                // Only the UUIDs and labels of ext4 are read, so the type must identify any other volume.
+                let of_type = unplaced.iter().position(|volume| volume.has_type(&line.kind));
+                if let Some(index) = of_type.or_else(|| unplaced.iter().position(|it| it.is_container())) {
+                    unplaced.remove(index);
+                }
+            }
+        }
+        unplaced
+    }
+
+    /// Applies a line of `/etc/fstab`, and returns whether its mount point exists.
+    fn mount<'a>(&'a self, root: &mut FileSystem<'a>, line: &Line) -> Result<bool, ChunkFault> {
         let point = match root.find(&line.point, LastLink::Follow) {
             Ok(node) => node.spot,
             Err(FileError::Read(fault)) => return Err(fault),
-            Err(_) => return Ok(()),
+            Err(_) => return Ok(false),
         };
         let text = quoted(&line.text);
         let mounted = match (&line.source, self.volumes.iter().find(|volume| is_named(volume, &line.source)))
@@ -104,12 +126,12 @@ impl Disk {
             )),
         };
         root.mount(point, mounted);
-        Ok(())
+        Ok(true)
     }
 
     /// Opens the only file system, or the only one that has `/etc`.
     fn root(&self) -> Result<FileSystem<'_>, DiskError> {
-        let mut candidates: Vec<&Volume> = self.volumes.iter().filter(|it| it.may_hold_files()).collect();
+        let mut candidates: Vec<&Volume> = self.volumes.iter().filter(|it| it.may_be_root()).collect();
         if candidates.is_empty() {
             candidates.extend(self.volumes.iter().max_by_key(|volume| volume.bytes));
         }

@@ -47,6 +47,9 @@ pub enum FileError {
     /// A component of the path does not exist.
     #[error("there is no such file or directory in the guest")]
     NotFound,
+    /// The path is not on the volumes that were read, and the mount points of these are unknown.
+    #[error("it was not found, but may be on {0}, whose mount point is unknown")]
+    Unplaced(String),
     /// The path continues after a file.
     #[error("a part of the path is not a directory")]
     NotDirectory,

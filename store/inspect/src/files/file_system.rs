@@ -8,7 +8,7 @@ use std::path::Path;
 use sustain_proto::human::quoted;
 
 use super::error::{FileError, Remarks};
-use super::volume::Volume;
+use super::volume::{Content, Volume};
 use crate::bytes::Window;
 use crate::ext4::{Image, Inode, InodeKind, ROOT_INODE};
 use crate::limits;
@@ -18,6 +18,8 @@ use crate::limits;
 pub struct FileSystem<'a> {
     /// The volume that holds the root.
     pub volume: &'a Volume,
+    /// The volumes that may hold files, but have no known mount point. The guest may mount them anywhere.
+    pub unplaced: Vec<&'a Volume>,
     /// The open volumes, beginning with the root's.
     images: Vec<(&'a Volume, Image<Window<'a>>)>,
     /// What covers each mount point, by the number of the mount that has the point, and by its inode.
@@ -35,7 +37,7 @@ pub(crate) struct Spot {
     pub(crate) number: u32,
 }
 
-const ROOT: Spot = Spot { mount: 0, image: 0, number: ROOT_INODE };
+pub(super) const ROOT: Spot = Spot { mount: 0, image: 0, number: ROOT_INODE };
 
 /// What is mounted at a point.
 pub(super) enum Mounted {
@@ -96,7 +98,7 @@ pub struct Listing {
 
 impl<'a> FileSystem<'a> {
     pub(super) fn new(volume: &'a Volume, image: Image<Window<'a>>) -> Self {
-        Self { volume, images: vec![(volume, image)], mounts: HashMap::new() }
+        Self { volume, unplaced: Vec::new(), images: vec![(volume, image)], mounts: HashMap::new() }
     }
 
     /// The volumes whose files can be reached, beginning with the root's.
@@ -126,6 +128,29 @@ impl<'a> FileSystem<'a> {
         &self.images[spot.image].1
     }
 
+    /// Names the unplaced volumes for the root or for an empty directory, which is how a mount point looks on the disk.
+    pub(super) fn omission_at(&self, path: &Path) -> Option<String> {
+        if self.unplaced.is_empty() || path.ends_with("lost+found") {
+            return None;
+        }
+        Some(format!("{} may be mounted here or below, and is left out", self.describe_unplaced()))
+    }
+
+    fn describe_unplaced(&self) -> String {
+        self.unplaced.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
+    }
+
+    /// The error for a name that a directory lacks. A format that can be the root can also overlay any directory.
+    fn absence(&self, is_in_empty_directory: bool) -> FileError {
+        let may_have_it =
+            |volume: &&Volume| is_in_empty_directory || matches!(volume.content, Content::Unsupported(_));
+        if self.unplaced.iter().any(may_have_it) {
+            FileError::Unplaced(self.describe_unplaced())
+        } else {
+            FileError::NotFound
+        }
+    }
+
     /// Names a part of a journal that may hold recent changes and has not been applied.
     #[must_use]
     pub fn unapplied_journal(&self) -> Option<&'static str> {
@@ -139,7 +164,10 @@ impl<'a> FileSystem<'a> {
     pub fn list(&self, path: &Path) -> Result<Listing, FileError> {
         match self.find(path, LastLink::Follow) {
             Ok(node) if node.inode.kind == InodeKind::Directory => self.list_directory(path, &node),
-            Ok(_) | Err(FileError::NotFound | FileError::NotDirectory | FileError::LinkLoop) => {
+            Ok(_)
+            | Err(
+                FileError::NotFound | FileError::Unplaced(_) | FileError::NotDirectory | FileError::LinkLoop,
+            ) => {
                 let node = self.find(path, LastLink::Keep)?;
                 let file = self.describe(path.file_name().unwrap_or_default(), &node)?;
                 Ok(Listing { files: vec![file], problems: Remarks::default() })
@@ -177,6 +205,11 @@ impl<'a> FileSystem<'a> {
             }
         });
         listing.problems.tolerate(path, outcome)?;
+        if listing.files.is_empty() {
+            if let Some(omission) = self.omission_at(path) {
+                listing.problems.add(path, omission);
+            }
+        }
         listing.files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         Ok(listing)
     }
@@ -254,7 +287,9 @@ impl<'a> FileSystem<'a> {
 
     fn child(&self, directory: &Node, name: &[u8]) -> Result<Node, FileError> {
         let mut found = None;
+        let mut is_empty = true;
         let outcome = self.image(directory.spot).entries(&directory.inode, &mut |entry| {
+            is_empty = false;
             if entry.name == name {
                 found.get_or_insert(entry.inode);
             }
@@ -263,7 +298,7 @@ impl<'a> FileSystem<'a> {
         match found {
             // Damage after the entry does not concern this file.
             Some(number) => self.cross(Spot { number, ..directory.spot }),
-            None => outcome.and(Err(FileError::NotFound)),
+            None => outcome.and(Err(self.absence(is_empty))),
         }
     }
 }

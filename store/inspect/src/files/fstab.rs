@@ -48,6 +48,8 @@ pub(super) struct Line {
     /// The source as the file spells it.
     pub(super) text: String,
     pub(super) point: PathBuf,
+    /// The type of the file system.
+    pub(super) kind: String,
 }
 
 /// Returns the mounts that the guest makes below its root when it boots, parents first.
@@ -74,10 +76,12 @@ fn line(bytes: &[u8]) -> Option<Line> {
     let text = String::from_utf8_lossy(&source).into_owned();
     let source = if has_option("bind") || has_option("rbind") {
         Source::Bind(OsString::from_vec(source).into())
+    } else if kind == "zfs" {
+        Source::Device
     } else {
         device(&text.replace('"', ""))
     };
-    Some(Line { source, text, point })
+    Some(Line { source, text, point, kind })
 }
 
 fn device(text: &str) -> Source {

@@ -34,7 +34,11 @@ impl Metadata<'_> {
     pub(super) fn apply(&self, file: BorrowedFd<'_>, differences: &mut Vec<String>) -> io::Result<()> {
         fs::futimens(file, &times(self.inode))?;
         if self.keeps_owners {
-            fs::fchown(file, user(self.inode), group(self.inode))?;
+            // The copy then stays private, because its mode was meant for other owners.
+            fs::fchown(file, user(self.inode), group(self.inode)).map_err(|errno| {
+                let Inode { uid, gid, .. } = self.inode;
+                io::Error::other(format!("the owner {uid}:{gid} is refused: {}", io::Error::from(errno)))
+            })?;
         }
         // The copy may have inherited ACLs from its directory on the host.
         for name in [ACCESS_ACL, DEFAULT_ACL] {

@@ -4,23 +4,30 @@ use std::fmt;
 
 use serde::Serialize;
 use sustain_proto::human::{Size, quoted};
+use sustain_proto::partitions::{Partition, Purpose};
 
 use crate::bytes::{Bytes, Window};
 use crate::ext4::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label, le16, le32, uuid};
 use crate::view::ChunkFault;
 
+const LUKS: Content = Content::Unsupported("LUKS encryption");
+const LVM: Content = Content::Unsupported("LVM");
+const RAID: Content = Content::Unsupported("RAID");
+
 /// The magic numbers of other formats, with their offsets.
-const SIGNATURES: [(u64, &[u8], Content); 10] = [
-    (0, b"LUKS\xBA\xBE", Content::Unsupported("LUKS encryption")),
+const SIGNATURES: [(u64, &[u8], Content); 12] = [
+    (0, b"LUKS\xBA\xBE", LUKS),
     (3, b"-FVE-FS-", Content::Unsupported("BitLocker encryption")),
-    (512, b"LABELONE", Content::Unsupported("LVM")),
-    (4_096, b"\xFC\x4E\x2B\xA9", Content::Unsupported("RAID")),
+    (512, b"LABELONE", LVM),
+    (4_096, b"\xFC\x4E\x2B\xA9", RAID),
     (0, b"XFSB", Content::Unsupported("XFS")),
     (65_600, b"_BHRfS_M", Content::Unsupported("Btrfs")),
+    (1_024, b"\x10\x20\xF5\xF2", Content::Unsupported("F2FS")),
+    (4_120, b"\xC6\x85\x73\xF6\x66\xCE\x90\xA9", Content::Unsupported("bcachefs")),
     (3, b"NTFS    ", Content::Unsupported("NTFS")),
-    (54, b"FAT1", Content::Auxiliary("FAT")),
-    (82, b"FAT32", Content::Auxiliary("FAT")),
-    (4_086, b"SWAPSPACE2", Content::Auxiliary("swap")),
+    (54, b"FAT1", Content::Fat),
+    (82, b"FAT32", Content::Fat),
+    (4_086, b"SWAPSPACE2", Content::NoFiles("swap")),
 ];
 
 /// The format of a volume.
@@ -31,15 +38,18 @@ pub enum Content {
     Ext4,
     /// Another format, which may hold the root file system.
     Unsupported(&'static str),
-    /// Another format, which is not expected to hold the root file system.
-    Auxiliary(&'static str),
+    /// A FAT file system, which cannot be read, and is not expected to be the root.
+    Fat,
+    /// Something that holds no files.
+    NoFiles(&'static str),
 }
 
 impl From<Content> for &'static str {
     fn from(content: Content) -> Self {
         match content {
             Content::Ext4 => "ext4",
-            Content::Unsupported(name) | Content::Auxiliary(name) => name,
+            Content::Fat => "FAT",
+            Content::Unsupported(name) | Content::NoFiles(name) => name,
         }
     }
 }
@@ -94,7 +104,8 @@ impl TableEntry {
 }
 
 impl Volume {
-    pub(super) fn probe(number: Option<u32>, window: Window<'_>) -> Result<Self, ChunkFault> {
+    pub(super) fn probe(partition: Option<&Partition>, window: Window<'_>) -> Result<Self, ChunkFault> {
+        let number = partition.map(|partition| partition.number);
         let entry =
             number.map(|number| TableEntry::read(window.disk, number)).transpose()?.unwrap_or_default();
         let Window { offset, bytes, .. } = window;
@@ -119,13 +130,31 @@ impl Volume {
                 return Ok(volume(content, None));
             }
         }
-        Ok(volume(Content::Auxiliary("unknown format"), None))
+        if partition.is_some_and(|partition| partition.purpose == Purpose::BiosBoot) {
+            return Ok(volume(Content::NoFiles("BIOS boot"), None));
+        }
+        if window.is_blank()? {
+            return Ok(volume(Content::NoFiles("empty"), None));
+        }
+        Ok(volume(Content::Unsupported("unknown format"), None))
     }
 
-    /// Whether the volume may hold the guest's system or data.
-    #[must_use]
-    pub const fn may_hold_files(&self) -> bool {
-        !matches!(self.content, Content::Auxiliary(_))
+    pub(super) const fn may_be_root(&self) -> bool {
+        matches!(self.content, Content::Ext4 | Content::Unsupported(_))
+    }
+
+    /// Whether a mount of this type, whose device is not known otherwise, can be of this volume alone.
+    pub(super) fn has_type(&self, kind: &str) -> bool {
+        match self.content {
+            Content::Fat => kind == "vfat",
+            Content::Unsupported(name) => name.eq_ignore_ascii_case(kind),
+            Content::Ext4 | Content::NoFiles(_) => false,
+        }
+    }
+
+    /// Whether the volume holds other block devices.
+    pub(super) fn is_container(&self) -> bool {
+        [LUKS, LVM, RAID].contains(&self.content)
     }
 }
 

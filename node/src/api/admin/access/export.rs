@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
 
 use super::export_stream::{ExportEvent, ExportSink, Exported, encode};
-use crate::api::admin::current::{Place, wait_for_current};
+use crate::api::admin::current::{Current, Place, wait_for_disk};
 use crate::api::admin::gather::{self, Call, may_spare_older};
 use crate::api::admin::state::AdminState;
 use crate::exit;
@@ -128,17 +128,31 @@ pub(super) fn export(state: Arc<AdminState>, call: ExportCall) -> axum::body::Bo
                 .and_then(Result::ok)
                 .ok_or_else(|| Failure::new(exit::INTERRUPTED, "the export was cancelled"))
         };
-        let mut warning = None;
-        if call.snapshot == "latest" {
-            warning = runtime.block_on(wait_for_current(&state, &call.service, Place::AnyNode));
-        }
-        let reader = fetch_and_open(&state, &runtime, &call, &mut sink);
-        if let Err(failure) = reader.and_then(|reader| send(&reader, &call, warning, &mut sink)) {
+        if let Err(failure) = choose_and_send(&state, &runtime, &call, &mut sink) {
             // Fails only if nobody is left to tell.
             let _ = sink(ExportEvent::Failed(failure), &[]);
         }
     }));
     axum::body::Body::from_stream(ReaderStream::with_capacity(theirs, BUFFER_BYTES))
+}
+
+fn choose_and_send(
+    state: &Arc<AdminState>,
+    runtime: &Handle,
+    call: &ExportCall,
+    sink: &mut ExportSink<'_>,
+) -> Result<(), Failure> {
+    let mut current = Current::Newest;
+    if call.snapshot == "latest" {
+        current = runtime.block_on(wait_for_disk(state, &call.service, Place::AnyNode));
+    }
+    let reader = fetch_and_open(state, runtime, call, &mut |event, data| {
+        if matches!((&event, &current), (ExportEvent::Skipped { .. }, Current::Newest)) {
+            current = Current::Unknown(format!("this is not the latest snapshot of {}", call.service));
+        }
+        sink(event, data)
+    })?;
+    send(&reader, call, current.shortfall(&call.service, reader.manifest().seq), sink)
 }
 
 /// Opens the selected snapshot, or for `latest` the newest one that the reachable nodes can supply.

@@ -1,6 +1,6 @@
 //! Carries out operators' commands on the primary: admits them, feeds [`Operation`], and keeps their results.
 
-mod collection;
+mod polled;
 mod results;
 
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use sustain_vmdriver::internal::Passage;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use self::collection::Collections;
+use self::polled::Polled;
 use super::Driver;
 use crate::exit;
 use crate::failure::Failure;
@@ -23,7 +23,7 @@ use crate::service::jobs::choose::choose;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::jobs::host::printable;
 use crate::service::types::Symptom;
-use crate::service::types::requests::{Order, Outcome, Progress, Request, Response, Seed};
+use crate::service::types::requests::{Freed, Order, Outcome, Progress, Request, Response, Seed};
 use crate::service::vm::VmCommand;
 
 /// The ID of a step that belongs to no command.
@@ -39,7 +39,8 @@ pub(super) struct Operations {
     /// When another node was last known to be the primary.
     pub(super) primary_heard_ms: u64,
     trial: Trial,
-    collections: Collections,
+    collections: Polled<Freed>,
+    syncs: Polled<()>,
 }
 
 /// Whether the VM may have the state of an update that is not committed. No client may reach that state, also after the
@@ -159,7 +160,8 @@ impl Driver {
             // The caller may have gone.
             Request::Run(order) => _ = answer.send(self.run_order(order, None)),
             Request::RunWithSeed(order, seed) => _ = answer.send(self.run_order(order, Some(seed))),
-            Request::Collect(id) => _ = answer.send(self.operations.collections.poll(id, &self.vm)),
+            Request::Collect(id) => _ = answer.send(self.operations.collections.collect(id, &self.vm)),
+            Request::Sync(id) => _ = answer.send(self.operations.syncs.sync(id, &self.vm)),
             Request::Save => {
                 let next = self.mark().ok();
                 if next.is_some() {
