@@ -155,7 +155,8 @@ pub enum CheckError {
     },
     /// The host lacks features of the CPU model that the nodes had in common. It can still boot the guest.
     #[error(
-        "its CPU lacks {missing}; `snapctl service set NAME --cpu common` chooses what all nodes have now"
+        "its CPU lacks {missing}; `snapctl service set NAME --cpu common` chooses what all nodes have now, and in a \
+         configuration file, `cpu = \"x86-64-v2\"` fits every node from the guest's next boot"
     )]
     CpuFeatures {
         /// The names of the features.

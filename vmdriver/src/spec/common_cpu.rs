@@ -16,6 +16,15 @@ const FEATURES: &str = "\
     arch-capabilities rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no psdp-no fb-clear \
     pbrsb-no gds-no rfds-no rfds-clear bhi-no its-no";
 
+/// The features of the portable model: those of `x86-64-v2`, and the defences that a guest must turn on itself. Newer
+/// defences are left out because Linux has a substitute in software, and the flags that declare a processor immune
+/// because they do not hold for an older one.
+const PORTABLE: &str = "\
+    popcnt ssse3 sse4.1 sse4.2 aes pclmulqdq smep smap spec-ctrl stibp ssbd md-clear ibpb amd-stibp virt-ssbd";
+
+/// These make the isolation of page tables cheap, which only Intel's processors need. All that have SMAP have them.
+const PORTABLE_INTEL: &str = "pcid invpcid";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Vendor {
     Intel,
@@ -88,6 +97,18 @@ impl CommonCpu {
     #[must_use]
     pub fn common_with(self, other: Self) -> Self {
         Self { identity: self.identity.common_with(other.identity), bits: self.bits & other.bits }
+    }
+
+    /// The model that keeps this one's defences, and that an older host of the same vendor can run too.
+    #[must_use]
+    pub fn portable(self) -> Self {
+        let (identity, further) = match self.identity.vendor {
+            Vendor::Intel => (Identity::EXPOSED_INTEL, PORTABLE_INTEL),
+            Vendor::Amd => (Identity::EXPOSED_AMD, ""),
+        };
+        let wanted =
+            Self::new(identity, |name| PORTABLE.split(' ').chain(further.split(' ')).any(|it| it == name));
+        Self { identity, bits: self.bits & wanted.bits }
     }
 
     /// Whether it names AMD as its vendor.
@@ -170,6 +191,21 @@ mod tests {
         assert_eq!(common(&["intel-6.122.8", "intel-6.158.10", "intel-6.122.8"]), "common-intel-6.158.13-1");
         assert_eq!(common(&["amd-25.33.0", "amd-23.113.0"]), "common-amd-23.1.2-1");
         assert_eq!(common(&["intel-6.151.5", "intel-6.151.5"]), "common-intel-6.151.5-1");
+    }
+
+    #[test]
+    fn the_portable_model_has_the_defences_and_fits_an_older_host() {
+        let basic = ["sse4.2", "aes", "pcid", "smep", "smap", "spec-ctrl", "ssbd", "md-clear"];
+        let newer = ["avx2", "sha-ni", "bhi-ctrl", "arch-capabilities", "mds-no", "rdctl-no"];
+        let portable = host(Vendor::Intel, 6, &[&basic[..], &newer].concat()).portable();
+        assert_eq!(portable.features().collect::<Vec<_>>(), basic);
+        assert_eq!(portable.identity, Identity::EXPOSED_INTEL);
+        assert!(portable.missing_on(host(Vendor::Intel, 6, &basic)).is_empty());
+        // A host without the microcode is named, instead of running the guest undefended.
+        assert_eq!(portable.missing_on(host(Vendor::Intel, 6, &basic[..7])), ["md-clear"]);
+        let amd = host(Vendor::Amd, 25, &["pcid", "ibpb", "virt-ssbd", "auto-ibrs"]).portable();
+        assert_eq!(amd.features().collect::<Vec<_>>(), ["ibpb", "virt-ssbd"]);
+        assert!(amd.is_amd() && amd.portable() == amd);
     }
 
     proptest! {
