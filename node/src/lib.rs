@@ -92,7 +92,7 @@ pub mod internal {
     pub use crate::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
     pub use crate::config::compat::into_spec;
     pub use crate::config::compose::appliance_probe;
-    pub use crate::config::edit::{add_settings, set_allowed};
+    pub use crate::config::edit::{add_new_service, add_settings, set_allowed};
     pub use crate::config::hostnames::shared_ports;
     pub use crate::config::keys::{
         AssignError, add_arguments, assign, lines_without_flag, names_hardware, vm_lines_without_flag,

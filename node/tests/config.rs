@@ -36,7 +36,6 @@ fn the_example_shows_the_defaults() {
     let config = parse(EXAMPLE, Path::new(PATH)).unwrap();
     assert_eq!(config.timing, sustain_node::logic::Timing::default());
     let removed = [
-        "interval = ",
         "tolerance = ",
         "rebase-after = ",
         "rebase-delta-percent = ",
@@ -44,6 +43,9 @@ fn the_example_shows_the_defaults() {
         "keep-last = ",
         "keep-hourly = ",
         "keep-daily = ",
+        "site-durability = ",
+        "public = ",
+        "client-addresses = \"real\"",
         "cpus = ",
         "accel = ",
         "type = ",
@@ -54,7 +56,11 @@ fn the_example_shows_the_defaults() {
     let keep = |line: &&str| !removed.iter().any(|key| line.starts_with(key));
     let shorter: String = EXAMPLE.lines().filter(keep).map(|line| format!("{line}\n")).collect();
     assert!(shorter.len() < EXAMPLE.len());
-    assert_eq!(parse(&shorter, Path::new(PATH)).unwrap(), config);
+    let services = |text: &str| parse_settings(text, Path::new(PATH)).unwrap().file_services();
+    for (short, full) in services(&shorter).iter().zip(services(EXAMPLE)) {
+        assert_eq!((&short.config, &short.hardware), (&full.config, &full.hardware));
+        assert_eq!((short.difference_from(&full), short.is_public()), (None, full.is_public()));
+    }
 }
 
 #[test]
@@ -70,11 +76,7 @@ fn the_newer_keys_are_read_and_their_errors_show_the_line() {
     assert_eq!(machine.iso.as_deref(), Some(Path::new("/etc/sustain/guest/installer.iso")));
     assert_eq!((machine.disk_bytes, machine.self_contained), (Some(3 << 29), true));
     let plain = parse_settings(EXAMPLE, Path::new(PATH)).unwrap().file_services().remove(0);
-    assert_eq!(
-        sustain_node::machine_of(&plain),
-        sustain_node::spec_of(&plain).into(),
-        "the defaults are unchanged"
-    );
+    assert!(!sustain_node::machine_of(&plain).self_contained);
     for (from, to) in [("allow = []", "allow = [\"all\"]"), ("firmware = \"bios\"", "firmware = \"efi\"")] {
         let message = error_of(&EXAMPLE.replacen(from, to, 1));
         assert!(message.contains("unknown variant") && message.contains(to), "{message}");
@@ -259,7 +261,7 @@ fn service_with(from: &str, to: &str) -> ServiceSettings {
 /// Regression: the offer lacked the key, so the new standby differed from its primary.
 #[test]
 fn a_joining_node_adopts_site_durability() {
-    let service = service_with("site-durability = false", "site-durability = true");
+    let service = service_with("site-durability = true", "site-durability = false");
     let joining = parse(EXAMPLE, Path::new(PATH)).unwrap().nodes.remove(1);
     let offer = (&service).into();
     let mut adopted = ServiceSettings::from(adopt(&offer, &joining).service.unwrap());

@@ -9,9 +9,10 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use sustain_node::admin::SocketAddress;
-use sustain_node::config::{self, Consent};
+use sustain_node::config::{self, Consent, Defaults, NodeSettings, ServiceSettings};
 use sustain_node::internal::{exit, routes, set_allowed};
 use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 
 use crate::client::{Client, runtime};
@@ -73,7 +74,25 @@ pub(crate) fn run(args: &AllowArgs, selection: &Selection, output: &Output) -> R
         let list = if names.is_empty() { "nothing".to_owned() } else { names.join(", ") };
         format!("{} allows {list}", report.node)
     })?;
+    if let Some(service) = awaiting_restart(&settings, &(&new ^ old)) {
+        let what = format!("the change is not in effect for {service}, which is in the configuration file");
+        output.report(&Failure::new(exit::PARTIAL, what).with_hint("restart the node"));
+        return Ok(exit::PARTIAL);
+    }
     Ok(exit::SUCCESS)
+}
+
+/// Finds a service in the file whose running guest these changed permissions concern. A reload does not reach it.
+fn awaiting_restart(node: &NodeSettings, changed: &BTreeSet<Consent>) -> Option<ServiceName> {
+    let changes_reach = changed.contains(&Consent::OutboundHost) || changed.contains(&Consent::OutboundLan);
+    if !changes_reach || !Client::new(node.admin_socket.clone()).is_listening() {
+        return None;
+    }
+    let is_filtered = |service: &ServiceSettings| {
+        service.options.defaults == Some(Defaults::Current)
+            && service.vm.as_ref().is_some_and(|vm| vm.outbound)
+    };
+    node.file_services().into_iter().find(is_filtered).map(|service| service.config.name)
 }
 
 /// Makes a running node read its configuration again, and waits until it has these permissions.

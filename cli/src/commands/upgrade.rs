@@ -3,7 +3,7 @@
 use clap::Args;
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
-use sustain_node::upgrade::{self, ServiceUpgrade, UpgradeCall, UpgradeOutput};
+use sustain_node::upgrade::{self, FormerDefault, ServiceUpgrade, UpgradeCall, UpgradeOutput};
 
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
@@ -21,6 +21,9 @@ use crate::target::{Selection, Target};
 /// every member responds. Releases before 0.2 cannot connect afterwards. Disk mode is enabled in the same way, and
 /// shuts out release 0.2. So is log format 3, which makes commits faster and shuts out release 0.3. The exit code is 3
 /// if a member prevents one of these steps.
+///
+/// The command also lists each service and member that has kept a weaker default of an earlier release, with the way to
+/// change or confirm it. It changes none of them, and they do not affect the exit code.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
@@ -94,7 +97,17 @@ fn describe(report: &UpgradeOutput) -> String {
     if report.log_format > Some(1) {
         lines.extend(report.disabled.iter().map(|(name, awaited)| describe_disabled(name, awaited)));
     }
+    lines.extend(report.former_defaults.iter().map(describe_former));
     lines.join("\n")
+}
+
+fn describe_former(former: &FormerDefault) -> String {
+    let subject = match (&former.service, &former.node) {
+        (Some(service), _) => format!("service {service}"),
+        (None, node) => format!("node {}", node.as_deref().unwrap_or_default()),
+    };
+    let keep = former.keep.as_ref().map(|keep| format!("\n  to keep it: {keep}")).unwrap_or_default();
+    format!("{subject} has a former default: {}\n  to change it: {}{keep}", former.what, former.change)
 }
 
 fn describe_disabled(capability: &str, awaited: &[String]) -> String {

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use sustain_node::admin::EventsQuery;
 use sustain_node::clock::wall_ms;
-use sustain_node::config::{Config, DurabilityMode, ServiceConfig, add_service_in_mode};
+use sustain_node::config::{
+    ClientAddresses, Config, DurabilityMode, ServiceConfig, ServiceOptions, add_service_with,
+};
 use sustain_node::events::NodeEvent;
 use sustain_node::internal::routes::{self, StatusQuery};
 use sustain_node::internal::{NodeReport, exit};
@@ -110,7 +112,12 @@ fn complete(
     let mut text = toml::to_string(&config).map_err(|error| unusable(&error))?;
     for mut service in services {
         configure(&mut service)?;
-        text = add_service_in_mode(&text, path, &service, durability)
+        let mut options = ServiceOptions::default();
+        options.durability = Some(durability);
+        // The counter has no use for its clients' addresses, and the timeline shows a snapshot for each interval.
+        options.client_addresses = Some(ClientAddresses::Hidden);
+        options.idle_interval = Some(service.interval);
+        text = add_service_with(&text, path, &service, &options)
             .map_err(|error| unusable(&error_chain(&error)))?;
     }
     std::fs::write(path, text).map_err(|error| unusable(&error))

@@ -49,6 +49,10 @@ pub(crate) fn add_to(cluster: &Cluster, program: &Path, programs: &Path, options
     let mut add = run_of(program);
     add.args(["--json", "service", "add", "counter", "--interval", "250ms", "--forward", "8080:80"]);
     add.arg("--command-dir").arg(programs).args(options);
+    // The first release lacks the option, and no release needs it.
+    if program == Path::new(PROGRAM) {
+        add.arg("--client-addresses=hidden");
+    }
     for node in 0..cluster.nodes.len() {
         add.arg("--config").arg(cluster.config(node));
     }

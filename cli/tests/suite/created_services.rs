@@ -251,7 +251,7 @@ fn refusals_change_nothing_and_obstacles_are_reported() {
 fn a_single_node_says_that_nothing_is_protected_and_explains_file_services() {
     let bench = Bench::new();
     let (mut cluster, programs) = (cluster(1, 0), example(&bench));
-    let options = format!("--command-dir {}", programs.display());
+    let options = format!("--client-addresses=hidden --command-dir {}", programs.display());
     expect(&cluster, 0, &format!("service add old {options}"), 0, "added to");
     let http = format!("http = \"{}:7480\"\n", cluster.address(0));
     fs::write(cluster.config(0), http + &fs::read_to_string(cluster.config(0)).unwrap()).unwrap();
@@ -443,7 +443,10 @@ fn commands_warn_before_they_stop_or_endanger_a_service() {
 
     cluster.kill(1);
     cluster.wait_for_peers(0);
-    let create = format!("service create other --forward 9090:80 --command-dir {}", programs.display());
+    let create = format!(
+        "service create other --forward 9090:80 --client-addresses=hidden --command-dir {}",
+        programs.display()
+    );
     expect(&cluster, 0, &create, 0, "other may stop if one more node fails: it needs a node that can run it");
     expect(&cluster, 0, "service delete other --yes", 0, "deleted");
     assert!(!run(&cluster, 0, "service set counter --keep-daily 2").1.contains("may stop"));

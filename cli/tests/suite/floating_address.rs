@@ -30,7 +30,17 @@ fn ask(cluster: &Cluster, path: &str) -> Option<(Value, String)> {
 fn start(bench: &Bench) -> std::io::Result<Cluster> {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), CLIENT + 1)?;
     let mut add = snapctl();
-    add.args(["service", "add", "counter", "--interval", "250ms", "--forward", "8080:80", "--command-dir"]);
+    add.args([
+        "service",
+        "add",
+        "counter",
+        "--interval",
+        "250ms",
+        "--forward",
+        "8080:80",
+        "--client-addresses=hidden",
+        "--command-dir",
+    ]);
     add.arg(example(bench));
     for node in 0..4 {
         add.arg("--config").arg(cluster.config(node));

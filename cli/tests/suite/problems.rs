@@ -15,7 +15,7 @@ fn planned(nodes: u8, programs: &Path) -> Cluster {
     let mut add = snapctl();
     // `--force` adds the service even if it cannot run.
     add.args(["service", "add", "counter", "--force", "--interval", "250ms", "--forward", "8080:80"]);
-    add.arg("--command-dir").arg(programs);
+    add.args(["--client-addresses=hidden", "--command-dir"]).arg(programs);
     for node in 0..nodes {
         add.arg("--config").arg(cluster.config(node.into()));
     }
@@ -111,7 +111,16 @@ fn a_service_on_too_few_nodes_reports_the_nodes_that_lack_it() {
     let programs = example(&bench);
     let mut cluster = Cluster::planned(3, &[]);
     let mut add = snapctl();
-    add.args(["service", "add", "counter", "--forward", "8080:80", "--command-dir"]).arg(&programs);
+    add.args([
+        "service",
+        "add",
+        "counter",
+        "--forward",
+        "8080:80",
+        "--client-addresses=hidden",
+        "--command-dir",
+    ])
+    .arg(&programs);
     assert!(add.arg("--config").arg(cluster.config(0)).output().unwrap().status.success());
     (0..3).for_each(|node| cluster.spawn(node));
     wait_for_problem(&cluster, 0, "1 of 3 nodes answer");

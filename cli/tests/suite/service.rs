@@ -1,5 +1,7 @@
 //! `snapctl service`: its reports, the configuration that it writes, and its refusals.
 
+mod defaults;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -55,7 +57,16 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
 
     let mut add = vec!["service", "add"];
     add.extend(definition);
-    add.extend(["--accel", "tcg", "--config", paths[0], "--config", paths[1]]);
+    add.extend([
+        "--durability=async",
+        "--client-addresses=hidden",
+        "--accel",
+        "tcg",
+        "--config",
+        paths[0],
+        "--config",
+        paths[1],
+    ]);
     let (code, reported, errors) = run(&add);
     assert_eq!(code, Some(0), "{errors}");
     for line in [
@@ -163,7 +174,7 @@ fn a_check_explains_without_changing_anything_and_fails_where_the_service_could_
     let path = configs[0].to_str().unwrap();
     let before = fs::read_to_string(path).unwrap();
     let check = |more: &[&str]| {
-        let mut arguments = vec!["--json", "service", "check", "--config", path];
+        let mut arguments = vec!["--json", "service", "check", "--client-addresses=hidden", "--config", path];
         arguments.extend(more);
         let (code, reported, errors) = run(&arguments);
         (code, serde_json::from_str::<Value>(&reported).unwrap_or_else(|_| panic!("{reported}{errors}")))

@@ -137,6 +137,7 @@ fn host_checks_are_skipped_for_nodes_on_other_machines() {
     // No machine has these addresses, which RFC 1112 reserves.
     let configs = cluster(&bench, "far", ["240.0.0.1", "240.0.0.2", "240.0.0.3"]);
     let mut arguments = vec!["service", "add", "mail", "--command-dir", "/nosuch", "--forward", "2525:25"];
+    arguments.push("--client-addresses=hidden");
     configs.iter().for_each(|config| arguments.extend(["--config", config]));
     let (code, reported, errors) = run(&arguments);
     assert_eq!(code, Some(0), "{errors}");
@@ -152,7 +153,7 @@ fn nodes_of_one_machine_share_its_ports() {
     let programs = programs.to_str().unwrap();
     let add = |name: &'static str, ports: [&'static str; 2], configs: &[&str]| {
         let mut arguments = vec!["service".to_owned(), "add".to_owned(), name.to_owned()];
-        arguments.extend(["--command-dir".to_owned(), programs.to_owned()]);
+        arguments.extend(["--client-addresses=hidden", "--command-dir", programs].map(str::to_owned));
         ports.iter().for_each(|port| arguments.extend(["--forward".to_owned(), (*port).to_owned()]));
         configs.iter().for_each(|config| arguments.extend(["--config".to_owned(), (*config).to_owned()]));
         run(&arguments.iter().map(String::as_str).collect::<Vec<_>>())

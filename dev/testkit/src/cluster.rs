@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use crate::http;
 use crate::network::Network;
+use crate::plain::make_plain;
 use crate::process::{output, run_of, set_environment};
 
 /// The port on which nodes forward clients to the test guest or the example service.
@@ -64,6 +65,9 @@ pub struct Cluster {
     pub nodes: Vec<Option<Child>>,
     /// The `snapctl` of each initial node. Nodes that join later run that of the plan.
     pub programs: Vec<PathBuf>,
+    /// Whether the services in the nodes' files keep the product's defaults. Otherwise a node's start makes them
+    /// asynchronous, with hidden addresses and the other defaults of release 0.4, unless their tables say otherwise.
+    pub has_product_defaults: bool,
     snapctl: PathBuf,
     log_filter: &'static str,
     directory: tempfile::TempDir,
@@ -113,6 +117,7 @@ impl Cluster {
         let cluster = Self {
             nodes: (0..plan.nodes).map(|_| None).collect(),
             programs: vec![plan.snapctl.to_owned(); plan.nodes.into()],
+            has_product_defaults: false,
             snapctl: plan.snapctl.to_owned(),
             log_filter: plan.log_filter,
             directory: tempfile::tempdir_in(plan.parent)?,
@@ -198,6 +203,9 @@ impl Cluster {
 
     /// Starts a node with a given log file. The command must run `snapctl` with the arguments appended to it.
     pub fn try_spawn_with(&mut self, node: u8, mut command: Command, log: File) -> io::Result<()> {
+        if !self.has_product_defaults {
+            make_plain(&self.config(node.into()))?;
+        }
         set_environment(&mut command);
         // The node stops when this process exits, even if it is killed.
         command.args(["node", "--stop-with-stdin", "--config"]).arg(self.config(node.into()));

@@ -18,12 +18,17 @@ impl Cluster {
     }
 
     /// Waits until a node reaches all running nodes, then runs `snapctl service create` there and returns its output.
-    /// A VM is asynchronous unless the options have `--durability`.
+    /// A VM is asynchronous unless the options have `--durability`, and programs see their clients on loopback.
     pub fn create_service(&self, node: usize, name: &str, options: &[&str]) -> Value {
         self.wait_for_peers(node);
         let is_decided = options.contains(&"--durability") || options.contains(&"--command-dir");
         let mode: &[&str] = if is_decided { &[] } else { &["--durability", "async"] };
         let mut arguments = [&["service", "create", name], mode, options].concat();
+        if options.contains(&"--command-dir")
+            && !options.iter().any(|it| it.starts_with("--client-addresses"))
+        {
+            arguments.push("--client-addresses=hidden");
+        }
         if accel::requested().is_some()
             && !options.iter().any(|it| it.starts_with("--accel") || *it == "--command-dir")
         {

@@ -15,6 +15,7 @@ pub mod http;
 pub mod mail;
 pub mod network;
 pub mod outside;
+mod plain;
 pub mod process;
 pub mod random;
 pub mod releases;

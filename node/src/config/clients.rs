@@ -163,9 +163,11 @@ pub(super) fn check_node(node: &NodeSettings) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{add_service_with, parse_settings};
+    use crate::config::edit::add_settings;
+    use crate::config::parse_settings;
 
     const VM: &str = "vm = { memory = '1GiB', disk = 'd' }";
+    const HIDDEN: &str = "client-addresses = 'hidden'\n";
     const COMMAND: &str = "driver = 'command'\ncommand.folder = '/'";
 
     fn node() -> String {
@@ -198,10 +200,13 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_not_stored() {
+    fn only_a_default_that_confirms_a_choice_is_stored() {
         let service = service(VM, "client-addresses = 'hidden'\nmax-connections = 10000").unwrap();
         assert!(!service.needs_gateway() && service.max_connections() == 10_000);
-        assert_eq!(toml::to_string(&service.options.for_clients()).unwrap(), "");
+        assert_eq!(
+            toml::to_string(&service.options.for_clients()).unwrap(),
+            "client-addresses = \"hidden\"\n"
+        );
     }
 
     #[test]
@@ -212,7 +217,7 @@ mod tests {
             service.has_real_addresses() && service.uses_proxy_protocol(service.udp_forwards()[0].guest_port)
         );
         assert_eq!(service.max_connections(), 7);
-        let text = add_service_with(&node(), "/c".as_ref(), &service, &service.options).unwrap();
+        let text = add_settings(&node(), "/c".as_ref(), &service).unwrap();
         assert!(text.contains("[[services.udp-forwards]]"), "{text}");
         assert_eq!(last_service(&text), Ok(service));
     }
@@ -221,9 +226,11 @@ mod tests {
     fn addresses_are_hidden_unless_every_port_passes_them_on() {
         let hides = |driver, keys: &str| service(driver, keys).unwrap().hides_addresses();
         assert!(
-            hides(VM, "") && hides(COMMAND, "") && hides(VM, &(udp(&[(53, 53)]) + "proxy-protocol = [53]"))
+            hides(VM, HIDDEN)
+                && hides(COMMAND, "")
+                && hides(VM, &(udp(&[(53, 53)]) + HIDDEN + "proxy-protocol = [53]"))
         );
-        assert!(!hides(VM, "client-addresses = 'real'") && !hides(COMMAND, "proxy-protocol = [53]"));
+        assert!(!hides(VM, "") && !hides(COMMAND, "proxy-protocol = [53]"));
     }
 
     #[test]

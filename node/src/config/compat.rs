@@ -30,7 +30,10 @@ pub struct ServiceSettings {
     pub is_created: bool,
     /// Whether `tolerance` is only an upper bound, which is lowered while too few nodes are reachable.
     pub adapts_tolerance: bool,
-    /// What this node lets the guest of a created service reach besides the Internet.
+    /// Whether the user has named the CPU model of a created service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cpu_chosen: bool,
+    /// What this node lets the guest reach besides the Internet.
     #[serde(skip)]
     pub(crate) reach: Reach,
     /// This node's interface for the guest, if that is on the LAN.
@@ -47,6 +50,7 @@ impl From<ServiceConfig> for ServiceSettings {
             hardware,
             is_created: false,
             adapts_tolerance: false,
+            is_cpu_chosen: false,
             reach,
             lan_interface: None,
         }
@@ -62,7 +66,7 @@ impl Deref for ServiceSettings {
 }
 
 impl ServiceSettings {
-    /// The durability mode. By default it is asynchronous.
+    /// The durability mode.
     #[must_use]
     pub fn durability(&self) -> DurabilityMode {
         self.resolve().durability
@@ -74,7 +78,7 @@ impl ServiceSettings {
         self.durability().holds_output()
     }
 
-    /// The source address of clients in the guest. By default it is hidden.
+    /// The source address of clients in the guest.
     #[must_use]
     pub fn client_addresses(&self) -> ClientAddresses {
         self.resolve().client_addresses
@@ -116,7 +120,7 @@ impl ServiceSettings {
         self.resolve().needs_gateway()
     }
 
-    /// Whether fewer than half of the nodes may take over by themselves. By default they may, except for a created
+    /// Whether fewer than half of the nodes may take over by themselves. By default they may, except for a
     /// service of type 1 without a merge helper, whose two branches could not be reconciled. In synchronous mode they
     /// never may.
     #[must_use]
@@ -125,14 +129,14 @@ impl ServiceSettings {
     }
 
     /// Whether a snapshot is durable only if it survives the loss of the primary's failure domain, provided that the
-    /// cluster has a member outside it. By default that is so for created services.
+    /// cluster has a member outside it. By default that is so.
     #[must_use]
     pub fn site_durability(&self) -> bool {
         self.resolve().site_durability
     }
 
     /// The longest time between snapshots while there is no traffic, disk write or mark. By default that is the
-    /// interval, except for a created VM without outbound access: only then does the node see all that the service
+    /// interval, except for a VM without outbound access: only then does the node see all that the service
     /// does.
     #[must_use]
     pub fn idle_interval(&self) -> Duration {
@@ -161,8 +165,8 @@ impl ServiceOptions {
 /// Converts the result of [`ServiceSpec::settings`] back.
 #[must_use]
 pub fn into_spec(settings: ServiceSettings) -> ServiceSpec {
-    let ServiceSettings { config, options, hardware, adapts_tolerance, .. } = settings;
-    ServiceSpec { adapts_tolerance, service: config, options, hardware }
+    let ServiceSettings { config, options, hardware, adapts_tolerance, is_cpu_chosen, .. } = settings;
+    ServiceSpec { adapts_tolerance, is_cpu_chosen, service: config, options, hardware }
 }
 
 /// The specification that the service's driver runs.

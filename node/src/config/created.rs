@@ -5,22 +5,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, Reach};
+use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT};
 
 use super::compat::machine_of;
+use super::defaults::{KEEP_DAILY, KEEP_HOURLY};
 use super::extension;
 use super::load::check_service;
 use super::{
-    Consent, DurabilityMode, NodeSettings, ResolvedService, ServiceConfig, ServiceOptions, ServiceSettings,
-    VmOptions,
+    DurabilityMode, NodeSettings, ResolvedService, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
 };
 use crate::limits;
-
-/// The hourly snapshots that a created service keeps by default: one day.
-const KEEP_HOURLY: u32 = 24;
-
-/// The daily snapshots that it keeps by default: one week.
-const KEEP_DAILY: u32 = 7;
 
 /// A file that only the first boot of a created service reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,6 +57,9 @@ impl BootFile {
 pub struct ServiceSpec {
     /// See [`ServiceSettings::adapts_tolerance`].
     pub adapts_tolerance: bool,
+    /// See [`ServiceSettings::is_cpu_chosen`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cpu_chosen: bool,
     /// See [`ServiceSettings::config`].
     pub service: ServiceConfig,
     /// See [`ServiceSettings::options`].
@@ -80,6 +77,8 @@ pub struct ServiceSpec {
 struct NewerKeys {
     #[serde(skip_serializing_if = "Option::is_none")]
     public: Option<bool>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_cpu_chosen: bool,
 }
 
 impl ServiceSpec {
@@ -96,7 +95,13 @@ impl ServiceSpec {
                 vm.kernel_args.get_or_insert_with(|| KERNEL_ARGS_PORTABLE.to_owned());
             }
         }
-        Self { adapts_tolerance: true, service, options: ServiceOptions::default(), hardware }
+        Self {
+            adapts_tolerance: true,
+            is_cpu_chosen: false,
+            service,
+            options: ServiceOptions::default(),
+            hardware,
+        }
     }
 
     /// Parses and validates the settings of a definition.
@@ -105,13 +110,17 @@ impl ServiceSpec {
         let mut spec: Self = toml::from_str(text).map_err(invalid)?;
         let newer: NewerKeys = toml::from_str(&extension::unwrap(text)).map_err(invalid)?;
         spec.options.public = newer.public.or(spec.options.public);
+        spec.is_cpu_chosen |= newer.is_cpu_chosen;
         spec.check().map(|()| spec)
     }
 
     /// The text for a definition.
     pub(crate) fn to_text(&self) -> Result<String, String> {
         let mut older = self.clone();
-        let newer = NewerKeys { public: older.options.public.take() };
+        let newer = NewerKeys {
+            public: older.options.public.take(),
+            is_cpu_chosen: std::mem::take(&mut older.is_cpu_chosen),
+        };
         let newer = toml::to_string(&newer).map_err(|error| error.to_string())?;
         let older = toml::to_string(&older).map_err(|error| error.to_string())?;
         Ok(extension::wrap(&newer) + &older)
@@ -155,8 +164,15 @@ impl ServiceSpec {
     /// The settings, without any node's addresses and paths.
     #[must_use]
     pub fn settings(&self) -> ServiceSettings {
-        let Self { adapts_tolerance, service, options, hardware } = self.clone();
-        ServiceSettings { options, hardware, is_created: true, adapts_tolerance, ..service.into() }
+        let Self { adapts_tolerance, is_cpu_chosen, service, options, hardware } = self.clone();
+        ServiceSettings {
+            options,
+            hardware,
+            is_created: true,
+            adapts_tolerance,
+            is_cpu_chosen,
+            ..service.into()
+        }
     }
 
     /// The boot files that the service has, each with the path that records it.
@@ -193,11 +209,9 @@ impl ServiceSpec {
         }
         let shared = super::hostnames::shared_ports(&self.settings());
         spec.options.shared_ports = shared.iter().map(|port| port.saturating_add(offset)).collect();
-        let allows = |consent| node.options.allow.contains(&consent);
-        let reach = Reach { host: allows(Consent::OutboundHost), lan: allows(Consent::OutboundLan) };
         let lan_interface =
             if spec.options.lan_mac.is_some() { node.options.lan_interface.clone() } else { None };
-        ServiceSettings { reach, lan_interface, ..spec.settings() }
+        ServiceSettings { reach: node.reach(), lan_interface, ..spec.settings() }
     }
 
     /// Applies the defaults, but no node's addresses and paths.
@@ -242,6 +256,7 @@ fn port_offset(node: &NodeSettings) -> u16 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use sustain_vmdriver::Reach;
 
     use super::*;
     use crate::config::{Bytes, ServiceType, UdpForward, parse_settings};
@@ -311,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_created_guest_reaches_what_its_node_allows_and_a_configured_one_everything() {
+    fn a_created_guest_reaches_what_its_node_allows_and_one_with_former_defaults_everything() {
         for (allow, host, lan) in
             [("", false, false), ("'outbound-host'", true, false), ("'outbound-lan'", false, true)]
         {
@@ -405,7 +420,7 @@ mod tests {
         assert_eq!(takes_over(|spec| spec.options.minority_takeover = Some(false)), Ok(false));
         let refusal = |change| takes_over(change).unwrap_err();
         assert!(refusal(|spec| spec.options.minority_takeover = Some(true)).contains("minority-takeover"));
-        assert!(refusal(|spec| spec.hardware.cold_boot = true).contains("cold-boot"));
+        assert!(refusal(|spec| spec.hardware.cold_boot = Some(true)).contains("cold-boot"));
     }
 
     proptest! {

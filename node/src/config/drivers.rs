@@ -11,7 +11,7 @@ use sustain_vmdriver::{
 };
 
 use crate::config::forwards::distinct_guest_ports;
-use crate::config::{ClientAddresses, ResolvedService, ServiceConfig};
+use crate::config::{ClientAddresses, Defaults, ResolvedService, ServiceConfig};
 
 /// The service's driver: `vms`, or a new command driver for its programs.
 #[must_use]
@@ -69,7 +69,7 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     machine.iso = service.iso.clone();
     machine.disk_bytes = service.disk_size.map(|size| size.get());
     machine.self_contained = service.is_self_contained();
-    if service.is_created {
+    if service.defaults == Defaults::Current {
         machine.reach = service.reach;
     }
     if let Some(cpu) = &service.cpu {

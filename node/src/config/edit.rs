@@ -12,8 +12,7 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 use super::compat::ServiceSettings;
 use super::consent::Consent;
-use super::durability::DurabilityMode;
-use super::load::{ConfigError, parse};
+use super::load::{ConfigError, parse, parse_settings};
 use super::service::ServiceConfig;
 use super::table::ServiceOptions;
 
@@ -77,19 +76,6 @@ pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<S
     add_service_with(text, path, service, &ServiceOptions::default())
 }
 
-/// Like [`add_service`], with a durability mode.
-///
-/// # Errors
-/// As [`add_service`].
-pub fn add_service_in_mode(
-    text: &str,
-    path: &Path,
-    service: &ServiceConfig,
-    mode: DurabilityMode,
-) -> Result<String, EditError> {
-    add_service_with(text, path, service, &ServiceOptions { durability: Some(mode), ..Default::default() })
-}
-
 /// Like [`add_service`], with the keys that [`ServiceConfig`] lacks.
 ///
 /// # Errors
@@ -100,14 +86,42 @@ pub fn add_service_with(
     service: &ServiceConfig,
     options: &ServiceOptions,
 ) -> Result<String, EditError> {
-    add_settings(text, path, &ServiceSettings { options: options.clone(), ..service.clone().into() })
+    append(text, path, &ServiceSettings { options: options.clone(), ..service.clone().into() }, &[])
 }
 
-/// Appends a service with all of its keys to a configuration's text.
+/// Appends a service to a configuration's text, without the `omitted` keys, which so get their defaults. Returns the new
+/// text, and the settings that the node will have for the service.
+///
+/// # Errors
+/// As [`add_service`].
+pub fn add_new_service(
+    text: &str,
+    path: &Path,
+    service: &ServiceSettings,
+    omitted: &[&str],
+) -> Result<(String, ServiceSettings), EditError> {
+    let added = append(text, path, service, omitted)?;
+    let invalid = |source| EditError::After { source: Box::new(source) };
+    let mut before = parse_settings(text, path).map_err(invalid)?;
+    before.recall_defaults();
+    let mut after = parse_settings(&added, path).map_err(invalid)?;
+    after.recorded_defaults = before.recorded_defaults;
+    let absent = || EditError::Absent { path: path.to_owned(), service: service.name.clone() };
+    let settings = after.file_services().pop().ok_or_else(absent)?;
+    Ok((added, settings))
+}
+
+/// Appends a service that another node runs to a configuration's text, with all of its keys and the same defaults.
 ///
 /// # Errors
 /// As [`add_service`].
 pub fn add_settings(text: &str, path: &Path, service: &ServiceSettings) -> Result<String, EditError> {
+    let mut service = service.clone();
+    service.options.defaults = Some(service.resolve().defaults);
+    append(text, path, &service, &[])
+}
+
+fn append(text: &str, path: &Path, service: &ServiceSettings, omitted: &[&str]) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let services = services(&mut document, path)?;
     if position(services, &service.name).is_some() {
@@ -116,6 +130,7 @@ pub fn add_settings(text: &str, path: &Path, service: &ServiceSettings) -> Resul
     let failed = |_| EditError::Layout { path: path.to_owned(), what: "the service cannot be serialized" };
     let mut table = to_document(&service.config).map_err(failed)?.as_table().clone();
     table.extend(to_document(&service.options).map_err(failed)?.as_table().clone());
+    table.retain(|key, _| !omitted.contains(&key));
     expand_inline_tables(&mut table);
     if let Some(vm) = table.get_mut("vm").and_then(Item::as_table_mut) {
         vm.extend(to_document(&service.hardware).map_err(failed)?.as_table().clone());

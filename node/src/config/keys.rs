@@ -3,9 +3,10 @@
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use super::defaults::Omitted;
 use super::rules::{Agree, Change, Flag, Section, Setting, text};
 use super::table::SETTINGS;
-use super::{ResolvedService, ServiceOptions, ServiceSettings};
+use super::{Defaults, ResolvedService, ServiceOptions, ServiceSettings, VmOptions};
 
 /// An error from assigning settings.
 #[derive(Debug, thiserror::Error)]
@@ -43,11 +44,13 @@ impl Setting {
         self.is_for_clients || !matches!(self.agree, Agree::No)
     }
 
-    /// Whether the key is an option that the service could omit without effect.
+    /// Whether the key is an option that the service could omit without effect, and that confirms no choice.
     fn is_redundant(&self, service: &ServiceSettings) -> bool {
         let mut without = service.clone();
         (self.clear)(&mut without);
+        let is_choice = self.stores_default && without.options != service.options;
         self.section == Section::Options
+            && !is_choice
             && (self.value)(&without.resolve()) == (self.value)(&service.resolve())
     }
 }
@@ -92,7 +95,7 @@ pub fn assign(service: &mut ServiceSettings, given: &impl Serialize) -> Result<(
             continue;
         }
         (setting.store)(service, value)?;
-        if !setting.stores_default && setting.is_redundant(service) {
+        if setting.is_redundant(service) {
             (setting.clear)(service);
         }
     }
@@ -136,6 +139,8 @@ pub fn lines_without_flag(service: &ServiceSettings) -> Vec<String> {
     let resolved = service.resolve();
     let is_needed = |setting: &Setting| match setting.section {
         Section::Frozen => setting.is_essential() && (setting.value)(&resolved) != (setting.value)(&plain),
+        // Only the former defaults need to be named.
+        Section::Options if setting.field == "defaults" => resolved.defaults == Defaults::Former,
         Section::Options => !setting.is_redundant(service),
         Section::Hardware => false,
     };
@@ -146,8 +151,17 @@ pub fn lines_without_flag(service: &ServiceSettings) -> Vec<String> {
 /// The lines of the service's table `vm` that `service add` cannot write.
 #[must_use]
 pub fn vm_lines_without_flag(service: &ServiceSettings) -> Vec<String> {
-    let plain = ServiceSettings::from(service.config.clone()).resolve();
+    let mut plain = ServiceSettings { hardware: VmOptions::default(), ..service.clone() };
+    if service.options.defaults == Some(Defaults::Current) {
+        plain.apply_current_defaults(Omitted::default());
+    }
+    let plain = plain.resolve();
     let resolved = service.resolve();
-    let lacking = resolved.changes(&plain).filter(|setting| setting.section == Section::Hardware);
-    lacking.filter_map(|setting| setting.line(&resolved)).collect()
+    let is_needed = |setting: &&Setting| match setting.section {
+        // Its default follows from the other keys.
+        Section::Hardware if setting.field == "cold_boot" => service.hardware.cold_boot.is_some(),
+        Section::Hardware => (setting.value)(&resolved) != (setting.value)(&plain),
+        Section::Frozen | Section::Options => false,
+    };
+    SETTINGS.iter().filter(is_needed).filter_map(|setting| setting.line(&resolved)).collect()
 }

@@ -11,6 +11,7 @@ use sustain_vmdriver::limits::FORWARDS_MAX;
 
 use crate::limits::{IDLE_INTERVAL_MS, REBASE_POSTPONED_MAX};
 
+use super::settings::ServiceKeys;
 use super::{Config, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig};
 
 /// Maximum size of a configuration file. A thousand nodes need a fifth of it.
@@ -71,7 +72,9 @@ pub fn load_settings(path: &Path) -> Result<NodeSettings, ConfigError> {
     let text = decode_text(&fs::read(path).map_err(failed)?)
         .map_err(|error| failed(io::Error::new(io::ErrorKind::InvalidData, error)))?;
     let path = std::path::absolute(path).map_err(failed)?;
-    parse_settings(&text, &path)
+    let mut settings = parse_settings(&text, &path)?;
+    settings.recall_defaults();
+    Ok(settings)
 }
 
 /// Parses a configuration as if it had been read from `path`.
@@ -91,9 +94,9 @@ pub fn parse_settings(text: &str, path: &Path) -> Result<NodeSettings, ConfigErr
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
     check(&settings).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
     let directory = path.parent().unwrap_or(Path::new("."));
-    let NodeSettings { config, options, service_options, .. } = &mut settings;
+    let NodeSettings { config, options, service_keys, .. } = &mut settings;
     resolve_program(&mut options.notify, directory);
-    for (_, vm) in service_options.values_mut() {
+    for ServiceKeys { hardware: vm, .. } in service_keys.values_mut() {
         for file in [&mut vm.cloud_init_seed, &mut vm.iso].into_iter().flatten() {
             *file = directory.join(&*file);
         }

@@ -7,6 +7,7 @@ pub(crate) mod compat;
 pub(crate) mod compose;
 mod consent;
 mod created;
+pub(crate) mod defaults;
 mod dns;
 pub(crate) mod drivers;
 mod durability;
@@ -45,12 +46,11 @@ pub use clients::{ClientAddresses, UdpForward};
 pub use compat::ServiceSettings;
 pub use consent::Consent;
 pub use created::{BootFile, ServiceSpec, overlap};
+pub use defaults::Defaults;
 pub use dns::DnsConfig;
 pub(crate) use dns::DnsRecords;
 pub use durability::DurabilityMode;
-pub use edit::{
-    EditError, add_service, add_service_in_mode, add_service_with, give_secret, remove_service, save,
-};
+pub use edit::{EditError, add_service, add_service_with, give_secret, remove_service, save};
 pub use hostnames::Hostname;
 pub use kind::{ServiceType, TypeError};
 pub use load::{ConfigError, load, load_settings, parse, parse_settings};

@@ -5,7 +5,9 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, Error};
 
-use super::{Config, DnsRecords, NodeOptions, NodeSettings, Section, ServiceOptions, VmOptions};
+use super::defaults::{Omitted, Record};
+use super::settings::ServiceKeys;
+use super::{Config, DnsRecords, NodeOptions, NodeSettings, Section, VmOptions};
 
 /// Deserializes a node's file, without validating it.
 pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
@@ -26,10 +28,17 @@ pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
         };
         let names = super::addresses::replace_host_names(root.get_mut())?;
         let config = Config::deserialize(Deserializer::from(root))?;
-        let service_options = config.services.iter().map(|service| service.name.clone()).zip(newer).collect();
+        let service_keys = config.services.iter().map(|service| service.name.clone()).zip(newer).collect();
         let host_names =
             config.nodes.iter().zip(names).filter_map(|(node, name)| Some((node.id, name?))).collect();
-        Ok(NodeSettings { config, options, service_options, host_names, dns_records })
+        Ok(NodeSettings {
+            config,
+            options,
+            service_keys,
+            recorded_defaults: Record::new(),
+            host_names,
+            dns_records,
+        })
     };
     read().map_err(|mut error: Error| {
         error.set_input(Some(text));
@@ -37,12 +46,17 @@ pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
     })
 }
 
-fn take_from_service(service: &mut DeTable<'_>) -> Result<(ServiceOptions, VmOptions), Error> {
+fn take_from_service(service: &mut DeTable<'_>) -> Result<ServiceKeys, Error> {
     let hardware = match service.get_mut("vm").map(Spanned::get_mut) {
         Some(DeValue::Table(vm)) => take(vm, &Section::Hardware.keys())?,
         _ => VmOptions::default(),
     };
-    Ok((take(service, &Section::Options.keys())?, hardware))
+    let omitted = Omitted {
+        interval: !service.contains_key("interval"),
+        keep_hourly: !service.contains_key("keep-hourly"),
+        keep_daily: !service.contains_key("keep-daily"),
+    };
+    Ok(ServiceKeys { options: take(service, &Section::Options.keys())?, hardware, omitted })
 }
 
 /// Removes `keys` from the table and deserializes them.

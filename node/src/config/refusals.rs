@@ -48,7 +48,10 @@ impl Feature {
             }
             Self::MergeHelper => service.merge.is_some(),
             Self::MinorityTakeover => options.minority_takeover == Some(true),
-            Self::ColdBoot => service.hardware.cold_boot && service.durability().saves_memory(),
+            Self::ColdBoot => {
+                service.hardware.cold_boot == Some(true)
+                    && options.durability.unwrap_or_default().saves_memory()
+            }
             Self::Lan => options.lan_mac.is_some(),
             Self::Outbound => service.vm.as_ref().is_some_and(|vm| vm.outbound),
             Self::TcpForwards => !service.forwards.is_empty(),
@@ -148,6 +151,7 @@ pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
 
 impl ServiceSettings {
     /// The setting that rules out synchronous mode, if any, and why.
+    // Resolving the settings calls this, so these obstacles must look only at what is stored.
     #[must_use]
     pub fn sync_obstacle(&self) -> Option<&'static str> {
         let applies = |refusal: &&Refusal| refusal.wanted == Feature::Logged && refusal.obstacle.is_in(self);
@@ -221,7 +225,7 @@ mod tests {
                 Unlogged => it.options.durability = None,
                 MergeHelper => it.config.merge = Some(toml::from_str("helper = '/merge'").unwrap()),
                 MinorityTakeover => it.options.minority_takeover = Some(true),
-                ColdBoot => it.hardware.cold_boot = true,
+                ColdBoot => it.hardware.cold_boot = Some(true),
                 Lan => it.options.lan_mac = Some(MacAddress::local([1; 6])),
                 Outbound => it.config.vm.as_mut()?.outbound = true,
                 TcpForwards => it.config.forwards = vec![ForwardConfig { listen, guest_port, refusal: None }],

@@ -23,8 +23,8 @@ pub(super) struct Setting {
     pub(super) flag: Flag,
     /// Whether the setting concerns clients, which any node may accept. A joining node must adopt such a setting.
     pub(super) is_for_clients: bool,
-    /// Whether a command stores a given value that equals the default, because that default varies. Other defaults
-    /// are left out, so that a release without the key can read the settings.
+    /// Whether a given value is stored and offered even if it equals the default, because that default varies or the
+    /// value confirms it. Other defaults are left out, so that a release without the key can read the settings.
     pub(super) stores_default: bool,
 }
 
@@ -159,6 +159,8 @@ macro_rules! settings {
             config: ServiceConfig,
             pub(crate) is_created: bool,
             pub(crate) adapts_tolerance: bool,
+            /// Nobody has asked for asynchronous mode, and no other setting requires it.
+            pub(crate) is_async_unasked: bool,
             pub(crate) reach: Reach,
             pub(crate) lan_interface: Option<String>,
             $($(pub(crate) $field: $type,)?)*
@@ -175,6 +177,7 @@ macro_rules! settings {
                 let Self { config, is_created, adapts_tolerance, reach, lan_interface, .. } = $stored;
                 // The cast changes nothing. It limits the repetition to the rows that have a type.
                 ResolvedService {
+                    is_async_unasked: self.is_async_unasked(),
                     config, is_created, adapts_tolerance, reach, lan_interface, $($($field: $field as $type,)?)*
                 }
             }

@@ -9,7 +9,9 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 use sustain_proto::address::Address;
 use sustain_proto::{NodeId, ServiceName};
+use sustain_vmdriver::Reach;
 
+use super::defaults::{Defaults, Omitted, Record};
 use super::{
     Config, Consent, DnsRecords, Hostname, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
 };
@@ -23,11 +25,21 @@ pub struct NodeSettings {
     /// The other top-level keys.
     pub options: NodeOptions,
     /// The other keys of the services in the file.
-    pub(super) service_options: BTreeMap<ServiceName, (ServiceOptions, VmOptions)>,
+    pub(super) service_keys: BTreeMap<ServiceName, ServiceKeys>,
+    /// The defaults of those services in the file that do not name theirs.
+    pub(crate) recorded_defaults: Record,
     /// The entries of `nodes` whose address is a host name. In `config` they have a placeholder.
     pub(super) host_names: BTreeMap<NodeId, Address>,
     /// The other keys of the table `dns`.
     pub(crate) dns_records: DnsRecords,
+}
+
+/// What [`ServiceConfig`] does not tell of a service's table.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct ServiceKeys {
+    pub(super) options: ServiceOptions,
+    pub(super) hardware: VmOptions,
+    pub(super) omitted: Omitted,
 }
 
 /// The top-level keys that [`Config`] lacks.
@@ -84,14 +96,37 @@ impl NodeSettings {
         self.own().is_some_and(|own| sustain_gossip::internal::is_witness(&own.domain))
     }
 
-    /// The services in the file.
+    /// The services in the file, each with its defaults.
     #[must_use]
     pub fn file_services(&self) -> Vec<ServiceSettings> {
         let settings = |config: &ServiceConfig| {
-            let (options, hardware) = self.service_options.get(&config.name).cloned().unwrap_or_default();
-            ServiceSettings { options, hardware, ..config.clone().into() }
+            let recorded = self.recorded_defaults.get(&config.name).copied();
+            let defaults = self.written_defaults(&config.name).or(recorded);
+            self.file_service(config, defaults.unwrap_or(Defaults::Current))
         };
         self.config.services.iter().map(settings).collect()
+    }
+
+    /// A service in the file, as it is with these defaults.
+    pub(crate) fn file_service(&self, config: &ServiceConfig, defaults: Defaults) -> ServiceSettings {
+        let ServiceKeys { options, hardware, omitted } =
+            self.service_keys.get(&config.name).cloned().unwrap_or_default();
+        let mut service = ServiceSettings { options, hardware, ..config.clone().into() };
+        match defaults {
+            // The settings are then exactly those that release 0.4 offers to a joining node, and exports.
+            Defaults::Former => service.options.defaults = None,
+            Defaults::Current => {
+                service.apply_current_defaults(omitted);
+                service.reach = self.reach();
+            }
+        }
+        service
+    }
+
+    /// What this node lets guests reach besides the Internet.
+    pub(crate) fn reach(&self) -> Reach {
+        let allow = &self.options.allow;
+        Reach { host: allow.contains(&Consent::OutboundHost), lan: allow.contains(&Consent::OutboundLan) }
     }
 
     /// The IP address on which created services accept clients: `service-address`, or else all of the host's
@@ -109,8 +144,8 @@ impl NodeSettings {
 
 impl From<Config> for NodeSettings {
     fn from(config: Config) -> Self {
-        let (options, service_options, host_names, dns_records) = Default::default();
-        Self { config, options, service_options, host_names, dns_records }
+        let (options, service_keys, recorded_defaults, host_names, dns_records) = Default::default();
+        Self { config, options, service_keys, recorded_defaults, host_names, dns_records }
     }
 }
 

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::human::Size;
-use sustain_vmdriver::{Firmware, MacAddress, Reach};
+use sustain_vmdriver::{CPU_PORTABLE, Firmware, MacAddress, Reach};
 
 use super::hostnames::{Hostname, ports_in_effect};
 use super::rules::{Agree, Change, Flag, Section, Setting, access, parse, settings, value};
 use super::{
-    Bytes, ClientAddresses, DurabilityMode, Duration, ServiceConfig, ServiceSettings, ServiceType, UdpForward,
+    Bytes, ClientAddresses, Defaults, DurabilityMode, Duration, ServiceConfig, ServiceSettings, ServiceType,
+    UdpForward,
 };
 use crate::limits;
 
@@ -21,6 +22,9 @@ settings! {
     |stored, given|
 
     config.name => { change: Change::Never("name") }
+    options.defaults: Defaults = {
+        if stored.is_created { Defaults::Current } else { given.unwrap_or(Defaults::Former) }
+    } => {}
     config.first_server => { flag: Flag::Key }
     config.kind => {
         agree: Agree::Value("type"),
@@ -32,19 +36,20 @@ settings! {
     }
     config.tolerance => { agree: Agree::Value("tolerance"), change: Change::Majority, flag: Flag::Key }
     spec.adapts_tolerance => { change: Change::Majority }
-    options.site_durability: bool = given.unwrap_or(stored.is_created) => {
+    options.site_durability: bool = given.unwrap_or(defaults == Defaults::Current) => {
         agree: Agree::Value("site durability"), change: Change::Majority, stores_default: true,
     }
     config.election => { agree: Agree::Value("election"), change: Change::Majority }
     options.minority_takeover: bool = {
         let would_conflict = stored.config.kind == ServiceType::Mergeable && stored.config.merge.is_none();
-        !durability.has_log() && given.unwrap_or(!(stored.is_created && would_conflict))
+        !durability.has_log() && given.unwrap_or(defaults == Defaults::Former || !would_conflict)
     } => { change: Change::Majority, stores_default: true }
 
     config.interval => { flag: Flag::Key }
     options.idle_interval: Duration = {
         let is_observable = stored.config.vm.as_ref().is_some_and(|vm| !vm.outbound);
-        let default_ms = if stored.is_created && is_observable { limits::IDLE_INTERVAL_MS } else { 0 };
+        let may_idle = defaults == Defaults::Current && is_observable;
+        let default_ms = if may_idle { limits::IDLE_INTERVAL_MS } else { 0 };
         given.unwrap_or(Duration::from_millis(default_ms)).max(stored.config.interval)
     } => { stores_default: true }
     config.rebase_after => {}
@@ -96,10 +101,16 @@ settings! {
     }
     vm.cpus => { agree: Agree::Value("cpus"), change: Change::Hardware("CPUs"), flag: Flag::Key }
     hardware.disk_size: Option<Bytes> = given => { change: Change::Hardware("disk size") }
-    hardware.cpu: Option<String> = given => { change: Change::Hardware("CPU model") }
+    hardware.cpu: Option<String> = {
+        let has_default = defaults == Defaults::Current && stored.config.vm.is_some();
+        given.or_else(|| has_default.then(|| CPU_PORTABLE.to_owned()))
+    } => { change: Change::Hardware("CPU model") }
     hardware.machine: Option<String> = given => { change: Change::Hardware("machine type") }
     hardware.firmware: Option<Firmware> = given => { change: Change::Never("firmware") }
-    hardware.cold_boot: bool = given && !durability.logs_memory() => {}
+    hardware.cold_boot: bool = {
+        let has_disk = stored.config.vm.as_ref().is_some_and(|vm| vm.disk.is_some()) || disk_size.is_some();
+        given.unwrap_or(has_disk && !durability.has_log()) && !durability.logs_memory()
+    } => { stores_default: true }
     hardware.auto_reboot: bool = given.unwrap_or_default() => { stores_default: true }
     hardware.cloud_init_seed: Option<PathBuf> = given => { change: Change::BootFile }
     hardware.iso: Option<PathBuf> = given => { change: Change::Eject }
@@ -139,6 +150,11 @@ impl ResolvedService {
         self.public
     }
 
+    /// Whether every node holds the pins that are set on one.
+    pub(crate) fn shares_pins(&self) -> bool {
+        self.defaults == Defaults::Current
+    }
+
     /// Whether the snapshots contain the boot files, and all else that a restore needs.
     pub(super) fn is_self_contained(&self) -> bool {
         self.is_created
@@ -166,6 +182,9 @@ impl std::ops::Deref for ResolvedService {
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ServiceOptions {
+    /// The defaults of a service in a configuration file. Settings that lack the key are from release 0.4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub defaults: Option<Defaults>,
     /// Whether fewer than half of the nodes may take the service over without an operator's command. See
     /// [`ServiceSettings::minority_takeover`].
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -234,8 +253,9 @@ pub struct VmOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iso: Option<PathBuf>,
     /// Whether a node that cannot restore the saved memory boots from the snapshot's disk instead.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub cold_boot: bool,
+    /// By default it does for an asynchronous service with a disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cold_boot: Option<bool>,
     /// Whether a guest that has panicked, or answers nobody on any node, is rebooted from its disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_reboot: Option<bool>,

@@ -70,11 +70,11 @@ fn a_disk_whose_path_is_not_text_counts_as_set() {
 }
 
 #[test]
-fn only_a_default_that_varies_is_stored_and_none_is_offered() {
+fn only_a_default_that_varies_is_stored_and_offered() {
     let given = json!({ "max_connections": 10_000, "site_durability": false, "idle_interval": null });
     let service = with(service(VM), &given);
     assert_eq!(toml::to_string(&service.options).unwrap(), "site-durability = false\n");
-    assert_eq!(service.essential_options(), ServiceOptions::default());
+    assert_eq!(service.essential_options(), service.options);
 }
 
 #[test]
@@ -114,6 +114,9 @@ fn an_agreed_setting_is_reproduced_by_a_flag_or_by_a_line() {
         "--first-server a --type 1 --durability sync --tolerance 1 --interval 1s --memory 1GiB --cpus 1 --disk d \
          --accel auto --outbound"
     );
-    assert_eq!(lines_without_flag(&changed), ["site-durability = true", "election = \"newest\""]);
-    assert!(lines_without_flag(&service(COMMAND)).is_empty());
+    assert_eq!(
+        lines_without_flag(&changed),
+        ["defaults = \"0.4\"", "site-durability = true", "election = \"newest\""]
+    );
+    assert!(lines_without_flag(&with(service(COMMAND), &json!({ "defaults": "0.5" }))).is_empty());
 }

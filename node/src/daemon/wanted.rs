@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
-use crate::config::{Hostname, NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
+use crate::config::{
+    Defaults, Hostname, NodeSettings, ResolvedService, ServiceSettings, ServiceSpec, lacks_secret,
+};
 use crate::definitions::{Definition, State};
 use crate::table::listeners::Listener;
 
@@ -41,14 +43,18 @@ pub(super) struct Created {
 
 /// The services of the configuration.
 pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
-    let wanted = |settings: ResolvedService| Wanted {
-        is_first: settings.first_server == node.name,
-        refusal: lacks_secret(node, &settings),
-        definition: None,
-        yielded: Vec::new(),
-        settings,
+    let wanted = |service: &ServiceSettings| {
+        let settings = service.resolve();
+        let hidden = service.address_refusal().filter(|_| settings.defaults == Defaults::Current);
+        Wanted {
+            is_first: settings.first_server == node.name,
+            refusal: lacks_secret(node, &settings).or(hidden.map(str::to_owned)),
+            definition: None,
+            yielded: Vec::new(),
+            settings,
+        }
     };
-    node.file_services().iter().map(|service| wanted(service.resolve())).collect()
+    node.file_services().iter().map(wanted).collect()
 }
 
 /// The created services. A node without a service's key does not run it, and opens only the ports in `public-entry`.

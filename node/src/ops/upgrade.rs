@@ -51,6 +51,27 @@ pub struct UpgradeOutput {
     /// The capabilities beyond log format 2 that the cluster has not enabled, each with the members that it awaits.
     #[serde(default)]
     pub disabled: std::collections::BTreeMap<String, Vec<String>>,
+    /// The weaker defaults of earlier releases that services and members still have, and that nobody has confirmed.
+    #[serde(default)]
+    pub former_defaults: Vec<FormerDefault>,
+}
+
+/// A weaker default of an earlier release that a service or a member has kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FormerDefault {
+    /// The service that has it.
+    pub service: Option<ServiceName>,
+    /// The member that has it.
+    pub node: Option<String>,
+    /// Its name, such as `async`.
+    pub default: String,
+    /// What follows from it.
+    pub what: String,
+    /// The command or the edit that changes it.
+    pub change: String,
+    /// The command or the edit that confirms it, if it can be kept.
+    pub keep: Option<String>,
 }
 
 /// A service after an upgrade.
@@ -127,6 +148,7 @@ pub fn upgrade(store: &Store, call: &UpgradeCall, progress: &dyn Progress) -> Re
         log_format: None,
         log_format_awaits: Vec::new(),
         disabled: std::collections::BTreeMap::new(),
+        former_defaults: Vec::new(),
     })
 }
 

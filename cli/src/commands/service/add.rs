@@ -22,7 +22,8 @@ use crate::target::Selection;
 /// Add a service to node configurations
 ///
 /// Describes the service and its cost, then writes it to each --config, preserving comments and other settings. Fails
-/// if the service cannot run on this machine. Restart running nodes to apply the change.
+/// if the service cannot run on this machine. The service has the defaults of `service create`. Restart running
+/// nodes to apply the change.
 ///
 /// Example: snapctl service add mail --disk mail.qcow2 --memory 512M --forward 25 --forward 110
 #[derive(Debug, Args)]

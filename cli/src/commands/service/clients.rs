@@ -23,7 +23,8 @@ fn guest_port(text: &str) -> Result<NonZeroU16, &'static str> {
 pub(super) struct ClientArgs {
     /// Source address of clients in the VM: real, or hidden behind 10.0.2.2
     ///
-    /// `service create` chooses real for a VM, and `service add` hidden. See docs/guide/clients.md.
+    /// The default for a VM is real. The command driver cannot have that, so it needs hidden, or --proxy-protocol for
+    /// each port. See docs/guide/clients.md.
     #[arg(long, value_name = "MODE")]
     client_addresses: Option<ClientAddresses>,
 

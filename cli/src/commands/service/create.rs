@@ -44,6 +44,8 @@ const INSTALL_DISK_BYTES: u64 = 16 << 30;
 const NOT_FOR_APPLICATIONS: [&str; 8] =
     ["disk", "kernel", "command_dir", "iso", "firmware", "ssh_keys", "cloud_init", "no_wait"];
 
+const SECRET_FILE_HELP: &str = "Only for `service add`; a created service always gets a key of its own";
+
 /// How long the move to --first-server may take.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -71,6 +73,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 #[command(mut_arg("memory", |it| it.default_value_if("application", ArgPredicate::IsPresent, "1GiB")))]
+#[command(mut_arg("secret_file", |it| it.help(SECRET_FILE_HELP).long_help(None)))]
 #[command(mut_group("ApplicationArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 #[command(mut_group("ImportArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 pub(crate) struct CreateArgs {

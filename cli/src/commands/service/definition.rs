@@ -63,8 +63,8 @@ pub(crate) struct DefinitionArgs {
 
     /// Allow the VM to open connections, for example to send mail
     ///
-    /// The VM of a created service then reaches the Internet, and its node's own ports or LAN only where `allow` has
-    /// `outbound-host` or `outbound-lan`. That of a service in a configuration file reaches all that its node can.
+    /// The VM then reaches the Internet, and its node's own ports or LAN only where `allow` has `outbound-host` or
+    /// `outbound-lan`.
     #[arg(long, conflicts_with = "command_dir")]
     outbound: bool,
 
@@ -76,8 +76,8 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, value_name = "MODE")]
     pub(super) durability: Option<DurabilityMode>,
 
-    /// Time between snapshots, which with async determines how much work a failure can lose [default: 1s; with sync
-    /// or disk, 5s]
+    /// Time between snapshots, which with async determines how much work a failure can lose [default: 5s; with async,
+    /// 1s]
     #[arg(long)]
     interval: Option<Duration>,
 
@@ -118,7 +118,7 @@ pub(crate) struct DefinitionArgs {
     /// File with the service's own secret, mode 0600 [default: derive the key from the cluster secret]
     ///
     /// A node without the file stores the service's snapshots but cannot read them. `snapctl key change` and `snapctl
-    /// key export` create such files. `service create` refuses this option: a created service always has its own key.
+    /// key export` create such files.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 
@@ -212,6 +212,15 @@ impl DefinitionArgs {
         self.interval.unwrap_or(mode.default_interval())
     }
 
+    /// The keys that `service add` leaves out of the file, so that they get the service's defaults.
+    pub(super) fn omitted_keys(&self) -> Vec<&'static str> {
+        let mut keys = vec!["keep-hourly", "keep-daily"];
+        if self.interval.is_none() && self.durability.is_none() {
+            keys.push("interval");
+        }
+        keys
+    }
+
     pub(super) fn first_server(&self) -> Option<&str> {
         self.first_server.as_deref()
     }
@@ -303,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_created_vm_has_real_addresses_by_default() {
+    fn only_a_vm_has_real_addresses_by_default() {
         #[derive(clap::Parser)]
         struct Line {
             #[command(flatten)]

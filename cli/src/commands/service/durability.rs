@@ -112,16 +112,21 @@ pub(super) fn await_switch(
     }
 }
 
-/// Refuses a synchronous service for a configuration file if its settings or the cluster's members rule that out.
+/// Refuses a mode with a log if the service's other settings rule that out.
+pub(super) fn check_mode(service: &ServiceSettings) -> Result<(), Failure> {
+    match service.sync_obstacle() {
+        Some(why) if service.is_sync() => Err(Failure::new(
+            exit::USAGE,
+            format!("the durability of {} cannot be {}: {why}", service.name, service.durability()),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a synchronous service for a configuration file if the cluster's members rule that out.
 pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Result<(), Failure> {
     if !service.is_sync() {
         return Ok(());
-    }
-    if let Some(why) = service.sync_obstacle() {
-        return Err(Failure::new(
-            exit::USAGE,
-            format!("the durability of {} cannot be {}: {why}", service.name, service.durability()),
-        ));
     }
     ask_members(config, routes::CHECK_SYNC.of(&service.name), "synchronous mode")
 }

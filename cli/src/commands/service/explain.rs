@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_node::config::{
-    ClientAddresses, Config, DriverKind, DurabilityMode, ServiceConfig, ServiceSettings, ServiceType,
-    lacks_secret, load_secrets, overlap,
+    ClientAddresses, Config, Defaults, DriverKind, DurabilityMode, ServiceConfig, ServiceSettings,
+    ServiceType, lacks_secret, load_secrets, overlap,
 };
 use sustain_node::{driver_of, of_pushed_files};
 use sustain_proto::ServiceName;
@@ -97,6 +97,9 @@ pub(super) fn explain(
     problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
     problems.extend(merge_problem(service));
     problems.extend(port_collision(config, service));
+    if service.options.defaults == Some(Defaults::Current) {
+        problems.extend(service.address_refusal().map(str::to_owned));
+    }
     let here =
         config.own().is_none_or(|own| sustain_gossip::is_local(config.listen.unwrap_or(own.address).ip()));
     let mut store_free_bytes = None;

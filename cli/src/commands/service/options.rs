@@ -32,7 +32,9 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Bytes>,
 
-    /// CPU model: `common` for all features that the nodes share, or one of QEMU's [at creation: x86-64-v2]
+    /// CPU model: `portable`, `common` for all features that the nodes share, or one of QEMU's [at creation: portable]
+    ///
+    /// `portable` is x86-64-v2, under KVM with the defences of the nodes' processors. See docs/guide/images.md.
     #[arg(long, value_name = "MODEL")]
     pub(super) cpu: Option<String>,
 
@@ -40,7 +42,9 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "TYPE")]
     machine: Option<String>,
 
-    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU (not with sync)
+    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU
+    ///
+    /// An asynchronous service with a disk does so by default. It is refused with sync.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_boot: Option<bool>,
 
@@ -140,6 +144,9 @@ impl SpecArgs {
     /// Applies the options that were given.
     pub(super) fn apply(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
         assign(service, self)?;
+        if let Some(model) = &self.cpu {
+            service.is_cpu_chosen = model != super::cpu::PORTABLE;
+        }
         self.hostnames.apply(service);
         let program = match self.hook.as_deref() {
             None => return Ok(()),

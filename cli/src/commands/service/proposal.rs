@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use sustain_node::config::{Config, EditError, ServiceSettings, add_service_with, overlap, parse_settings};
-use sustain_node::internal::exit;
+use sustain_node::config::{Config, EditError, ServiceSettings, overlap, parse_settings};
+use sustain_node::internal::{add_new_service, exit};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -53,11 +53,12 @@ pub(super) fn propose(
             return Err(Failure::new(exit::FAILURE, format!("the cluster already defines a service {name}"))
                 .with_hint(format!("`snapctl service set {name}` changes it; or choose another name")));
         }
+        durability::check_mode(&service)?;
+        let text = read_config(&path)?;
+        let (text, service) = add_new_service(&text, &path, &service, &definition.omitted_keys())
+            .map_err(|error| edit_failure(&error))?;
         durability::check_for_file(&config, &service)?;
         clients::check_for_file(&config, &service)?;
-        let text = read_config(&path)?;
-        let text = add_service_with(&text, &path, &service, &service.options)
-            .map_err(|error| edit_failure(&error))?;
         proposals.push(Proposal { path, config, service, text });
     }
     reject_collisions(&proposals)?;

@@ -300,6 +300,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let Editable { definition, spec: old, .. } = editable(&client, name)?;
     let mut call = SetCall::new(definition.target(), old.clone());
     args.apply(&mut call.spec)?;
+    super::cpu::follow_accelerator(&mut call.spec, &old);
     super::cpu::resolve(&mut call.spec, &client, output)?;
     let mut hardware = call.spec.hardware_changes(&old).join(", ");
     // The same command may have changed the settings before, and then failed to restart the guest.
@@ -402,6 +403,7 @@ mod tests {
                      --rebase-after 4 --minority-takeover=false --site-durability --max-connections 5";
         set(&mut spec, words).unwrap();
         let expected = "adapts-tolerance = true
+            is-cpu-chosen = true
             hardware = { disk-size = '3G', cpu = 'max', machine = 'q35', cold-boot = true }
             options = { idle-interval = '60s', minority-takeover = false, site-durability = true, max-connections = 5 }
             [service]

@@ -154,7 +154,10 @@ fn changes_to_one_service_neither_disturb_another_nor_take_its_name() {
     };
     let wiki = Site::create(&cluster, 0, "wiki", "--forward 8080:80");
     let (mut client, mut server) = wiki.visit(&cluster, entry, "any");
-    let create = format!("create git {SHARED} --command-dir {}", wiki.programs.folder.path().display());
+    let create = format!(
+        "create git {SHARED} --client-addresses=hidden --command-dir {}",
+        wiki.programs.folder.path().display()
+    );
     refuse(&format!("{create} --hostname git"), "the service wiki uses that port");
     assert!(change("set wiki --hostname wiki --shared-port 8080").contains("its port 80 for wiki"));
     let unrecognized_name = [21, 3, 3, 0, 2, 2, 112];

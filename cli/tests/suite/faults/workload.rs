@@ -36,7 +36,7 @@ impl Workload for List {
             Command::new(build).arg(directory).status().unwrap().success(),
             "cannot build the list service"
         );
-        add.args(["--forward", "8080", "--command-dir"]).arg(directory);
+        add.args(["--forward", "8080", "--client-addresses=hidden", "--command-dir"]).arg(directory);
     }
 
     fn recovery_timeout(&self) -> Duration {

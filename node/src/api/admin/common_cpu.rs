@@ -1,15 +1,19 @@
-//! Finds the CPU model for `--cpu common`: the features that every node with the cluster's secret has.
+//! Finds the CPU models that depend on the hosts. `common` has the features of every node with the cluster's secret,
+//! and `portable`, the default, only their defences.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_gossip::PeerStatus;
 use sustain_gossip::internal::witnesses;
 use sustain_proto::ServiceName;
+use sustain_proto::internal::Capability;
 use sustain_proto::wire::{Call, Reply};
 use sustain_store::error_chain;
+use sustain_store::internal::capabilities;
 use sustain_vmdriver::internal::{CommonCpu, host_cpu, plain_machine};
-use sustain_vmdriver::{Accel, CheckError};
+use sustain_vmdriver::{Accel, CPU_PORTABLE, CheckError};
 
 use super::catch_up::wait_for_peers;
 use super::state::AdminState;
@@ -45,12 +49,26 @@ pub(crate) async fn answer(service: ServiceName, is_emulated: bool) -> Reply {
 }
 
 pub(super) async fn find(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Warned<CpuModel>, Failure> {
-    let Warned { result: common, warnings } = ask_all(&state, &spec).await?;
+    if spec.hardware.cpu.as_deref().is_some_and(|model| model.split(',').next() == Some("portable")) {
+        return Ok(Warned { result: portable(&state, &spec).await?, warnings: Vec::new() });
+    }
+    let Warned { result: common, warnings } = ask_all(&state, &spec, Silence::Fails).await?;
     let features = common.features().map(str::to_owned).collect();
     Ok(Warned { result: CpuModel { model: common.to_string(), features }, warnings })
 }
 
-/// Makes a portable model name AMD if every node is known to have such a CPU. Linux chooses its instruction for
+/// The default model. An emulated guest keeps the plain one, because it would only be slowed down by defences.
+pub(super) async fn portable(state: &AdminState, spec: &ServiceSpec) -> Result<CpuModel, Failure> {
+    // The check of the host reports a QEMU or a KVM that does not work.
+    let has_kvm = matches!(own_cpu(spec).await, Ok((Accel::Kvm, _)));
+    if !has_kvm || !capabilities(&state.store).has(Capability::CommonCpu) {
+        return Ok(CpuModel { model: CPU_PORTABLE.to_owned(), features: Vec::new() });
+    }
+    let cpu = ask_all(state, spec, Silence::IsLeftOut).await?.result.portable();
+    Ok(CpuModel { model: cpu.to_string(), features: cpu.features().map(str::to_owned).collect() })
+}
+
+/// Makes an `x86-64` model name AMD if every node is known to have such a CPU. Linux chooses its instruction for
 /// hypercalls by the vendor, and with the wrong one, loading `ptp_kvm` causes a kernel oops.
 pub(super) async fn adapt_vendor(state: &AdminState, spec: &mut ServiceSpec) {
     let Some(model @ ("x86-64-v2" | "x86-64-v3")) = spec.hardware.cpu.as_deref() else { return };
@@ -60,7 +78,7 @@ pub(super) async fn adapt_vendor(state: &AdminState, spec: &mut ServiceSpec) {
         return;
     }
     if own_cpu(spec).await.is_ok_and(|(_, cpu)| cpu.is_amd())
-        && ask_all(state, spec).await.is_ok_and(|common| common.result.is_amd())
+        && ask_all(state, spec, Silence::Fails).await.is_ok_and(|common| common.result.is_amd())
     {
         spec.hardware.cpu = Some(format!("{model},vendor=AuthenticAMD"));
     }
@@ -72,14 +90,26 @@ async fn own_cpu(spec: &ServiceSpec) -> Result<(Accel, CommonCpu), Failure> {
         .await
 }
 
-async fn ask_all(state: &AdminState, spec: &ServiceSpec) -> Result<Warned<CommonCpu>, Failure> {
+/// What follows if a node does not tell its CPU.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Silence {
+    Fails,
+    /// It is treated like a node that joins later.
+    IsLeftOut,
+}
+
+async fn ask_all(
+    state: &AdminState,
+    spec: &ServiceSpec,
+    silence: Silence,
+) -> Result<Warned<CommonCpu>, Failure> {
     let (accel, own) = own_cpu(spec).await?;
     let mut hosts = vec![(state.config.name.clone(), own)];
     let mut warnings = Vec::new();
     wait_for_peers(state).await;
     let witnesses = witnesses(&state.cluster);
-    for peer in state.cluster.peers().into_iter().map(|status| status.peer) {
-        if witnesses.contains(&peer.id) {
+    for PeerStatus { peer, reachable, .. } in state.cluster.peers() {
+        if witnesses.contains(&peer.id) || (!reachable && silence == Silence::IsLeftOut) {
             continue;
         }
         let unknown = |why: &str| {
@@ -101,6 +131,7 @@ async fn ask_all(state: &AdminState, spec: &ServiceSpec) -> Result<Warned<Common
                 warnings
                     .push(format!("--cpu common leaves out {}, which cannot run this VM: {why}", peer.name));
             }
+            _ if silence == Silence::IsLeftOut => {}
             Ok(Reply::Busy(why)) => return Err(unknown(&why)),
             Ok(_) => return Err(unknown("its reply is invalid")),
             Err(error) => return Err(unknown(&error_chain(&error))),

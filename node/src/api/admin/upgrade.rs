@@ -10,6 +10,7 @@ use sustain_store::NoProgress;
 use sustain_store::internal::Capabilities;
 
 use super::catch_up::{before_collection, wait_for_peers};
+use super::services::former_defaults;
 use super::state::AdminState;
 use super::work::{change_files, retry_while_busy};
 use crate::blocking::blocking;
@@ -74,6 +75,7 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
         log_format,
         log_format_awaits,
         disabled,
+        former_defaults: former_defaults::of_services(&state).await,
     })
 }
 

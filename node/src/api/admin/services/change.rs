@@ -122,6 +122,10 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
+    // A service from an earlier release may hide its clients already.
+    if let (Some(why), None) = (spec.settings().address_refusal(), old.settings().address_refusal()) {
+        return Err(refused(why.to_owned()));
+    }
     let former = old.resolve().durability;
     // A member that misses a switch to a stronger mode could take over with the weaker one.
     if settings.durability.has_log() && settings.durability != former && !former.logs_memory() {

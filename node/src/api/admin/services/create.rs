@@ -14,7 +14,7 @@ use super::change::{POLL_INTERVAL, applied};
 use super::import::{self, BodyReader};
 use super::preflight;
 use super::types::{Changed, CreateCall};
-use crate::api::admin::common_cpu::adapt_vendor;
+use crate::api::admin::common_cpu::{adapt_vendor, portable};
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
 use crate::api::boot_files::{CreateProgress, Creation, CreationWatch};
@@ -85,7 +85,7 @@ async fn run(
     spec.options.public.get_or_insert(false);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
     // A node of an older release could not read the key.
-    if reboots_by_default(&spec) && capabilities(&state.store).has(Capability::AutoReboot) {
+    if spec.settings().reboots_by_default() && capabilities(&state.store).has(Capability::AutoReboot) {
         spec.hardware.auto_reboot.get_or_insert(true);
     }
     let warnings = check_boot(state, &mut spec).await?;
@@ -119,13 +119,6 @@ async fn run(
     Ok(changed)
 }
 
-/// Whether a reboot is the best cure for a new service's dead guest. Without a disk, an older snapshot keeps more, but
-/// a synchronous service never returns to one.
-fn reboots_by_default(spec: &ServiceSpec) -> bool {
-    let Some(vm) = &spec.service.vm else { return false };
-    vm.disk.is_some() || spec.hardware.disk_size.is_some() || spec.resolve().durability.logs_memory()
-}
-
 /// Checks that this host can boot the imported files, and fixes the accelerator: memory that one saved cannot be
 /// restored by the other, so the nodes must not choose separately. Returns warnings.
 async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<String>, Failure> {
@@ -139,6 +132,9 @@ async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<St
         return Err(preflight::cannot_run(&name, problem));
     }
     if report.accel == Accel::Kvm {
+        if spec.settings().has_plain_default_cpu() {
+            spec.hardware.cpu = Some(portable(state, spec).await?.model);
+        }
         adapt_vendor(state, spec).await;
     }
     let mut warnings = Vec::from_iter(tracking_warning(&spec.settings(), report.tracking.as_ref()));
@@ -146,7 +142,7 @@ async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<St
         return Ok(warnings);
     };
     // A service that may boot from its disk can move between accelerators.
-    if !spec.hardware.cold_boot {
+    if spec.hardware.cold_boot != Some(true) {
         vm.accel = report.accel;
     }
     let emulated = format!(

@@ -2,6 +2,7 @@
 
 mod change;
 mod create;
+pub(super) mod former_defaults;
 mod import;
 mod preflight;
 mod types;

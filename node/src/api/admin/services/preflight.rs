@@ -41,6 +41,9 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
     consent(state, &settings, None)?;
     lan(state, &settings)?;
     ports(state, &settings)?;
+    if let Some(why) = spec.settings().address_refusal() {
+        return Err(Failure::new(exit::USAGE, format!("cannot create {name}: {why}")));
+    }
     members(state, &settings).await?;
     host(state, &settings).await?.map(drop).map_err(|error| cannot_run(name, &error_chain(&error)))
 }
