@@ -1,7 +1,7 @@
 //! Gives the services in the tests' configuration files the plainest settings, unless a test asks for others.
 //!
-//! Such a service is asynchronous, hides its clients' addresses, retains nothing, takes a snapshot in every interval and
-//! lets a minority take over. Most tests of snapshots, elections and branches need that.
+//! Such a service is asynchronous, hides its clients' addresses, retains nothing, takes a snapshot in every interval
+//! and lets a minority take over. Most tests of snapshots, elections and branches need that.
 
 use std::path::Path;
 use std::{fs, io};

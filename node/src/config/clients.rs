@@ -83,7 +83,7 @@ impl ServiceSettings {
 }
 
 impl ServiceSpec {
-    /// The settings on a public entry node, with only the forwards that it may open. None if there are no such forwards.
+    /// The settings on a public entry node, with only the forwards that it may open. None if there is no such one.
     pub(crate) fn on_public_entry(&self, node: &NodeSettings) -> Option<ServiceSettings> {
         if !self.resolve().is_public() {
             return None;

@@ -1,4 +1,4 @@
-//! The defaults of a service in a configuration file, and the weaker ones that a service keeps if release 0.4 has run it.
+//! The defaults of a service in a configuration file, and the weaker ones that it keeps if release 0.4 has run it.
 //!
 //! The key `defaults` says which of the two apply. Without it, a record in the store's directory does, which the daemon
 //! writes when it first starts the service.

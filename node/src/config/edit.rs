@@ -89,8 +89,8 @@ pub fn add_service_with(
     append(text, path, &ServiceSettings { options: options.clone(), ..service.clone().into() }, &[])
 }
 
-/// Appends a service to a configuration's text, without the `omitted` keys, which so get their defaults. Returns the new
-/// text, and the settings that the node will have for the service.
+/// Appends a service to a configuration's text, without the `omitted` keys, which so get their defaults. Returns the
+/// new text, and the settings that the node will have for the service.
 ///
 /// # Errors
 /// As [`add_service`].

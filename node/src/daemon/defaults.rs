@@ -1,4 +1,4 @@
-//! Decides once which defaults each service of the configuration has, so that no upgrade changes a service that has run.
+//! Decides once which defaults each service of the configuration has, so that no upgrade changes one that has run.
 //!
 //! The first of these applies: the key `defaults`, the record, snapshots that an earlier release has left in the store,
 //! and the settings of a peer that runs the service. A service for which none does is new.

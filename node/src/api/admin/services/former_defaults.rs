@@ -1,4 +1,4 @@
-//! Lists the weaker defaults that services have kept from an earlier release, each with the way to change or confirm it.
+//! Lists the weaker defaults that services have kept from an earlier release, and how to change or confirm each.
 
 use sustain_vmdriver::Accel;
 
