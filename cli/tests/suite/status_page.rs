@@ -3,6 +3,7 @@
 
 mod browser;
 mod endpoints;
+mod host_names;
 mod notifications;
 mod overview;
 mod rendering;

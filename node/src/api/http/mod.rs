@@ -1,5 +1,5 @@
 //! The optional, unauthenticated HTTP API: the status page, health checks, metrics, and durability checks for clients.
-//! It is read-only; changes go through the admin API.
+//! It is read-only; changes go through the admin API. It answers only under [its own host names](hosts).
 //!
 //! | route | response |
 //! |---|---|
@@ -12,6 +12,7 @@
 //! | `GET /`, `GET /page/...` | the status page, and its files and data, which may change in any release |
 
 mod connections;
+mod hosts;
 mod marks;
 mod metrics;
 mod page;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::http::header;
-use axum::middleware::map_response;
+use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::net::TcpListener;
@@ -30,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::admin::AdminState;
 use crate::limits;
 use connections::LimitedListener;
+use hosts::Hosts;
 
 /// The page may load only its own files, may not be framed, and may not parse text as markup.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -54,6 +56,7 @@ pub(crate) async fn serve(listener: TcpListener, state: Arc<AdminState>, cancel:
         .route("/healthz", get(probes::healthz))
         .route("/readyz", get(probes::readyz))
         .merge(page::routes())
+        .layer(from_fn_with_state(Arc::new(Hosts::of(&state)), hosts::check))
         .layer(map_response(add_headers))
         .with_state(state);
     let serving = axum::serve(LimitedListener::new(listener), routes)
