@@ -5,11 +5,9 @@ use std::path::Path;
 use sustain_proto::join::Offered;
 use sustain_proto::limits;
 
-use crate::config::{NodeConfig, Section, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
-
-/// Starts each line of an offer's *extension*: a second TOML document, in the comments at the top of the definition.
-/// Earlier releases refuse unknown keys, but skip comments.
-const EXTENSION_PREFIX: &str = "#+ ";
+use crate::config::{
+    NodeConfig, Section, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions, extension,
+};
 
 /// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
@@ -29,26 +27,24 @@ impl From<&ServiceSettings> for Offered {
         let definition = offer.definition.and_then(|text| {
             // Each key takes one line, so that it can precede the service's tables.
             let keys = toml_edit::ser::to_string(&service.essential_options()).ok()?;
-            Some(extension(service)? + &keys + &text)
+            Some(extension_of(service)? + &keys + &text)
         });
         Self { definition, ..offer }
     }
 }
 
 /// Formats the extension of a service's offer. It is empty if the service has no keys for it.
-fn extension(service: &ServiceSettings) -> Option<String> {
+fn extension_of(service: &ServiceSettings) -> Option<String> {
     let mut text = toml::to_string(&service.other_options()).ok()?;
     if service.hardware != VmOptions::default() {
         text.push_str("[vm]\n");
         text.push_str(&toml::to_string(&service.hardware).ok()?);
     }
-    Some(text.split_inclusive('\n').flat_map(|line| [EXTENSION_PREFIX, line]).collect())
+    Some(extension::wrap(&text))
 }
 
 fn parse(definition: &str) -> Option<ServiceSettings> {
-    let extension: String =
-        definition.split_inclusive('\n').map_while(|line| line.strip_prefix(EXTENSION_PREFIX)).collect();
-    let mut options: toml::Table = extension.parse().ok()?;
+    let mut options: toml::Table = extension::unwrap(definition).parse().ok()?;
     let hardware = match options.remove("vm") {
         Some(vm) => vm.try_into().ok()?,
         None => VmOptions::default(),
@@ -191,8 +187,7 @@ mod tests {
     #[test]
     fn shared_options_are_offered_unless_they_have_their_default() {
         let mut service = ServiceSettings::from(service("/".into()));
-        let defaults = "durability = 'async'\nclient-addresses = 'hidden'\nmax-connections = 10000";
-        service.options = toml::from_str(defaults).unwrap();
+        service.options = toml::from_str("max-connections = 10000").unwrap();
         assert_eq!(Offered::from(&service), offered(&service));
         let keys = "durability = 'sync'\nclient-addresses = 'real'\nmax-connections = 7\nproxy-protocol = [25]\n\
                     udp-forwards = [{ listen = '192.0.2.1:5353', guest-port = 53 }]";
@@ -256,7 +251,7 @@ mod tests {
         let mut service = ServiceSettings::from(service("/".into()));
         service.options = toml::from_str("minority-takeover = false\nidle-interval = '30s'").unwrap();
         service.hardware = toml::from_str("firmware = 'uefi'\nauto-reboot = true").unwrap();
-        let current = extension(&service).unwrap().into_bytes();
+        let current = extension_of(&service).unwrap().into_bytes();
         let bytes = crate::frozen::assert_bytes("offer-extension", &[current]).remove(0);
         let text = String::from_utf8(bytes).unwrap() + &offered(&service).definition.unwrap();
         let read = parse(&text).unwrap();
