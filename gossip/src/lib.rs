@@ -77,10 +77,10 @@ pub mod internal {
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
     pub use crate::cluster::paths::sent_bytes;
     pub use crate::cluster::uploads::open_input;
-    pub use crate::cluster::witnesses::{granted_ports, invite_witness, is_restricted_peer, witnesses};
-    pub use crate::membership::witness::{
-        WITNESS_DOMAIN, entry_domain, entry_ports, is_restricted, is_witness,
-    };
+    pub use crate::cluster::witnesses::witnesses;
+    pub use crate::membership::driver::copies::{Departure, SecretFile};
+    pub use crate::membership::witness::{Ports, Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
     pub use crate::net::delay_window::DelayWindow;
+    pub use crate::net::forward::Grant;
     pub use crate::replication::driver::reproduction::LogSource;
 }

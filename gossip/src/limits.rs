@@ -384,6 +384,15 @@ pub const INVITATIONS_FILE_BYTES_MAX: usize = INVITATIONS_MAX * 128;
 /// Maximum facts sent to a joining node (at most 40 KiB). The node learns the rest from its peers.
 pub const JOIN_FACTS: usize = 100;
 
+/// Maximum tags that follow a removal in a close reason. With the removal, they fit the smallest QUIC packet.
+pub const COPY_TAGS_MAX: usize = 48;
+
+/// Maximum members that a removed node asks for copies of its secrets. It asks them all at once.
+pub const COPY_MEMBERS_MAX: usize = 32;
+
+/// How long a removed node waits for their answers. A guess that allows for a name lookup and a lost handshake.
+pub const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum size of a join request.
 pub const JOIN_REQUEST_BYTES_MAX: usize = 1_024;
 

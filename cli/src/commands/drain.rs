@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// The command returns when the machine can be switched off. Until `snapctl undrain`, also after a reboot, the node
 /// runs a service only while no other node can. It still stores snapshots, votes and accepts clients. Run this command
-/// on any node.
+/// on any node that has the cluster's secret.
 ///
 /// The exit code is 11 if switching the machine off would stop a service, and nothing is changed then. It is 3 if the
 /// timeout has expired. After that or Ctrl-C, the node stays drained and goes on moving its services.

@@ -18,6 +18,7 @@ use crate::target::Selection;
 /// the new node joins; if it is behind a router, a reachable member relays. The new node receives the cluster secret
 /// and can read and run the services. With --holder it receives no secret and only stores encrypted data. With
 /// --witness it receives no secret and stores no snapshots, but its vote lets either of two PCs serve alone.
+/// A node without the secret cannot change the members, the formats or any service, so run this command on another.
 ///
 /// Example: sudo snapctl invite
 #[derive(Debug, Args)]
@@ -31,11 +32,10 @@ pub(crate) struct InviteArgs {
     #[arg(long, conflicts_with = "holder")]
     witness: bool,
 
-    /// Invite a witness on a rented server, which may only pass clients to these ports, such as `80,443`
+    /// Let the new node pass clients of public services to these ports, such as `80,443`
     ///
-    /// The other nodes refuse its connections to other ports, and its attempts to admit or remove members or to move
-    /// services. See docs/guide/public-entry.md.
-    #[arg(long, value_name = "PORTS", value_delimiter = ',', value_parser = parse_port, conflicts_with = "holder")]
+    /// It receives no secret, and is the witness unless you also give --holder. See docs/guide/public-entry.md.
+    #[arg(long, value_name = "PORTS", value_delimiter = ',', value_parser = parse_port)]
     public_entry: Vec<NonZeroU16>,
 
     /// Lifetime of the token, measured by the clock of the node that creates it
@@ -56,7 +56,8 @@ pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> R
         let route = if args.witness { routes::INVITE_WITNESS } else { routes::INVITE };
         selection.client()?.post(route.untyped(), &InviteCall { holder: args.holder, valid_ms })?
     } else {
-        let call = routes::InviteEntryCall { ports: args.public_entry.iter().copied().collect(), valid_ms };
+        let ports = args.public_entry.iter().copied().collect();
+        let call = routes::InviteEntryCall { ports, holder: args.holder, valid_ms };
         selection.client()?.post(routes::INVITE_ENTRY.untyped(), &call)?
     };
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;

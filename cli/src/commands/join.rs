@@ -34,8 +34,8 @@ use crate::target::read_config;
 /// Default election priority. It is below those that `init` assigns, so a new node is not the first to take over.
 const PRIORITY: u32 = 100;
 
-const SECRET_DISCARDED: &str = "warning: the token is for a full node; because of --public-entry, this machine \
-                                discards the cluster's secret and joins as a storage-only node";
+const SECRET_DISCARDED: &str = "warning: the token is for a full node and grants no ports, so this machine discards \
+                                the cluster's secret; remove it, and use a token from `snapctl invite --public-entry`";
 
 /// Join a cluster with a token from `snapctl invite`
 ///
@@ -87,10 +87,7 @@ pub(crate) struct JoinArgs {
     #[arg(long)]
     with_services: bool,
 
-    /// Accept the services' clients on these ports, such as `80,443`, without having the services' keys
-    ///
-    /// This is for a witness or a storage-only node, which otherwise opens no port of a service. Each number is the
-    /// host port of a forward, and covers TCP and UDP. A token from `snapctl invite --public-entry` brings its ports.
+    /// Open only these of the ports that a token from `snapctl invite --public-entry` grants [default: all of them]
     #[arg(long, value_name = "PORTS", value_delimiter = ',', value_parser = super::invite::parse_port)]
     public_entry: Vec<NonZeroU16>,
 
@@ -206,7 +203,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
     (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
     node.options.behind_nat = addresses.first.is_none() && !sustain_gossip::is_local(details.address.ip());
-    node.options.public_entry = public_ports(&args, &details, output);
+    node.options.public_entry = public_ports(&args, granted_ports(&welcome, node.key.node_id()), output);
     let config = node.finish((token.inviter, seed), welcome, listen);
     let mut config = config.map_err(|error| local_failure(&error))?;
     if let Some(installation) = &installation {
@@ -242,19 +239,19 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     Ok(exit::SUCCESS)
 }
 
-/// The ports on which the new node accepts clients without having the services' keys.
-fn public_ports(args: &JoinArgs, details: &Details, output: &Output) -> BTreeSet<NonZeroU16> {
-    let wanted: BTreeSet<NonZeroU16> = args.public_entry.iter().copied().collect();
-    let Some(granted) = entry_ports(&details.domain) else {
-        if !wanted.is_empty() {
-            output.message(
-                "warning: the other nodes trust this one like any member; only a token from `snapctl invite \
-                 --public-entry` makes them restrict it to its ports",
-            );
-        }
-        return wanted;
+/// The ports that the inviter's admission lists for the new node.
+fn granted_ports(welcome: &Welcome, own: NodeId) -> BTreeSet<NonZeroU16> {
+    let ports = |fact: &Fact| match fact {
+        Fact::Admission(it) if it.body.node == own => entry_ports(&it.body.details.domain),
+        _ => None,
     };
-    if !output.is_json() {
+    welcome.facts.iter().find_map(ports).unwrap_or_default()
+}
+
+/// The ports on which the new node accepts clients without having the services' keys.
+fn public_ports(args: &JoinArgs, granted: BTreeSet<NonZeroU16>, output: &Output) -> BTreeSet<NonZeroU16> {
+    let wanted: BTreeSet<NonZeroU16> = args.public_entry.iter().copied().collect();
+    if !granted.is_empty() && !output.is_json() {
         let ports: Vec<String> = granted.iter().map(ToString::to_string).collect();
         output.message(&format!("the other nodes restrict this one to these ports: {}", ports.join(", ")));
     }
@@ -356,7 +353,7 @@ fn local_failure(error: &JoinedError) -> Failure {
     }
 }
 
-const NEW_TOKEN_HINT: &str = "create another token with `snapctl invite` on any node";
+const NEW_TOKEN_HINT: &str = "create another token with `snapctl invite` on a node that can run services";
 
 fn failure(error: &JoinError) -> Failure {
     let text = error_chain(error);

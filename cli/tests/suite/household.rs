@@ -11,7 +11,7 @@ use sustain_testkit::process::output;
 
 use crate::cluster::Cluster;
 use crate::counter::{Counter, SERVICE, SYNC, TIMEOUT, file_system_with};
-use crate::layouts::{WITNESS, in_namespaces, started, two_pcs_and_a_witness};
+use crate::layouts::{in_namespaces, started, two_pcs_and_a_witness};
 use crate::support::guest_options;
 
 /// Sets the memory that the second and the third node find available.
@@ -107,7 +107,7 @@ fn guests_leave_a_drained_pc_and_return_only_while_no_other_can_serve() {
     counter.add_service("second", &["--memory=128M", "--forward=8081:8080", "--durability=async"]);
     counter.wait_for_all_verdicts("is safe");
     let load = counter.load(&[1]);
-    counter.try_at(WITNESS, &["drain", "node-1", "--timeout=9m"]).unwrap();
+    counter.try_at(1, &["drain", "node-1", "--timeout=9m"]).unwrap();
     assert_eq!([0, 1].map(|node| counter.vms_on(node)), [0, 2]);
     counter.expect_refusal(&["drain", "node-2"], "second has no standby");
     counter.expect_refusal(&["drain", "node-3"], "counter would lose its majority");

@@ -45,10 +45,12 @@ fn expect_datagram_echo(counter: &Counter, echo: SocketAddr) {
 #[ignore = "make test-sync runs it"]
 fn guest_keeps_a_connection_through_a_witness_that_opens_only_the_listed_ports() {
     let mut cluster = Cluster::start(2, &[]);
-    let witness = cluster.join_node(0, &["--witness"]);
+    let witness = cluster.join_node(0, &["--public-entry", &format!("{ECHO_PORT},4430,{PORT}")]);
+    let config = fs::read_to_string(cluster.config(WITNESS)).unwrap();
+    fs::write(cluster.config(WITNESS), config.replace("public-entry = ", "# public-entry = ")).unwrap();
     cluster.spawn(witness);
     let echo = SocketAddr::from((cluster.address(witness), ECHO_PORT));
-    let options = ["--forward", "7007:7", "--forward", "7007:7/udp", "--accel", "tcg"];
+    let options = ["--forward", "7007:7", "--forward", "7007:7/udp", "--public", "--accel", "tcg"];
     let mut counter = Counter::create(cluster, 2 * TIMEOUT, &[&SYNC[..], &options].concat());
     counter.until("the definition at the witness", || {
         counter.at(WITNESS, &["service", "ls"])?.to_string().contains(SERVICE).then_some(())
@@ -92,7 +94,7 @@ fn guest_is_reached_through_an_invited_entry_node_only_at_the_granted_ports() {
     let entry = cluster.join_node(0, &["--public-entry", &PORT.to_string()]);
     assert!(!cluster.config(WITNESS).with_file_name("cluster.secret").exists());
     cluster.spawn(entry);
-    let options = ["--forward", "7007:7", "--forward", "7007:7/udp", "--accel", "tcg"];
+    let options = ["--forward", "7007:7", "--forward", "7007:7/udp", "--public", "--accel", "tcg"];
     let mut counter = Counter::create(cluster, 2 * TIMEOUT, &[&SYNC[..], &options].concat());
     let load = counter.load(&[WITNESS]);
     wait_for_both_pcs(&counter);

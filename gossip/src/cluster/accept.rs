@@ -13,11 +13,11 @@ use crate::cluster::control;
 use crate::cluster::restriction;
 use crate::cluster::serve;
 use crate::limits;
-use crate::membership::driver::join_server;
+use crate::membership::driver::{copies, join_server};
 use crate::net::channel::Channel;
 use crate::net::congestion::Congestion;
 use crate::net::duplicates;
-use crate::net::forward::{self, Purpose};
+use crate::net::forward::{self, Grant, Purpose};
 use crate::net::inbound::InboundConnection;
 use crate::net::paths::Side;
 use crate::net::protocol::{Protocol, negotiated};
@@ -132,9 +132,14 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
             else {
                 return;
             };
-            incoming.granted_ports = restriction::ports_of(&known.net, peer);
+            let layers = known.clone();
+            incoming.grant = Grant::new(move || restriction::of(&layers, peer).map(|it| it.ports));
             match purpose {
-                Purpose::Log | Purpose::Input(_) if incoming.granted_ports.is_some() => {
+                Purpose::Input(_) if incoming.grant.ports().is_some() => {
+                    incoming.refuse(restriction::REFUSAL).await
+                }
+                // A storage-only node passes entries along a log's route.
+                Purpose::Log if restriction::is_witness(&known, peer) => {
                     incoming.refuse(restriction::REFUSAL).await
                 }
                 Purpose::Client(guest_port) => {
@@ -156,7 +161,11 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
 fn refuse(layers: &Layers, peer: NodeId, connection: &Connection) -> bool {
     if !layers.net.peers.contains(&peer) {
         layers.membership.registry.log_removed_caller(peer);
-        let (code, reason) = layers.membership.registry.refusal(peer);
+        let (code, mut reason) = layers.membership.registry.refusal(peer);
+        // A node that has been removed too is about to erase its own secrets.
+        if code == quic::CLOSE_REMOVED && layers.membership.registry.removed(&layers.net.id).is_none() {
+            reason.extend(copies::proofs(&layers.handler.secret_files(), layers.net.id, peer));
+        }
         connection.close(code, &reason);
         return true;
     }

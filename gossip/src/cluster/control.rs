@@ -90,7 +90,7 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
             registry::on_record(&layers.membership, peer, record).await;
             registry::on_digest(&layers.membership, peer, digest, is_reply).await;
         }
-        Ok(Ok(_)) if restriction::applies_to(&layers.net, peer) => {}
+        Ok(Ok(_)) if restriction::of(layers, peer).is_some() => {}
         // A node may send heartbeats only for its own term.
         Ok(Ok(Message::Heartbeat(heartbeat))) if heartbeat.term.node != peer => {
             layers.net.misbehaved(peer, Violation::Impostor);
@@ -107,12 +107,25 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
 }
 
 async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
-    let is_restricted = restriction::applies_to(&layers.net, peer);
-    let request = match read_any(&layers.net, peer, Lane::Control, &mut send, &mut receive).await {
+    let restricted = restriction::of(layers, peer);
+    let is_restricted = restricted.is_some();
+    let request =
+        match (read_any(&layers.net, peer, Lane::Control, &mut send, &mut receive).await, restricted) {
+            (Some(AnyRequest::Call(_, Call::Hosting(question))), Some(it)) if !it.is_public_witness() => {
+                let reply = layers.handler.describe_host(question).await;
+                return respond(Lane::Control, &mut send, &reply).await;
+            }
+            (Some(AnyRequest::Call(service, call)), Some(_)) => match restriction::vet_call(call) {
+                Some(call) => Some(AnyRequest::Call(service, call)),
+                None => {
+                    let refusal = Reply::Refused(restriction::REFUSAL.to_owned());
+                    return respond(Lane::Control, &mut send, &refusal).await;
+                }
+            },
+            (request, _) => request,
+        };
+    let request = match request {
         Some(AnyRequest::Request(request)) => request,
-        Some(AnyRequest::Call(_, call)) if is_restricted && !restriction::allows_call(&call) => {
-            return respond(Lane::Control, &mut send, &Reply::Refused(restriction::REFUSAL.to_owned())).await;
-        }
         Some(AnyRequest::Call(_, Call::Arbitrate(report))) if report.term.node != peer => {
             return layers.net.misbehaved(peer, Violation::Impostor);
         }

@@ -15,6 +15,7 @@ use sustain_proto::{NodeId, ServiceName, SnapshotId};
 use crate::config::Peer;
 use crate::membership::RemovedNode;
 use crate::membership::driver::MembershipObserver;
+use crate::membership::driver::copies::SecretFile;
 use crate::net::NetObserver;
 use crate::net::forward::IncomingForward;
 use crate::replication::driver::ReplicationObserver;
@@ -35,6 +36,12 @@ pub trait Handler: Send + Sync + 'static {
     /// Handles a peer's call about a service and returns the reply.
     fn call(&self, from: NodeId, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         drop((from, service, call));
+        Box::pin(async { Reply::NoService })
+    }
+
+    /// Answers a [`Call::Hosting`] from a member without the cluster's secret. It must change nothing.
+    fn describe_host(&self, question: Vec<u8>) -> BoxFuture<Reply> {
+        drop(question);
         Box::pin(async { Reply::NoService })
     }
 
@@ -127,6 +134,11 @@ pub trait Handler: Send + Sync + 'static {
     /// The contents of the cluster's secrets file, for a joining node, or `None` if this node has none.
     fn secrets(&self) -> Option<String> {
         None
+    }
+
+    /// This node's secret files as they are now, for a removed node that asks whether it may erase its own.
+    fn secret_files(&self) -> Vec<SecretFile> {
+        Vec::new()
     }
 
     /// The services in this node's configuration, without secrets, for a joining node.

@@ -35,6 +35,7 @@ use crate::membership::RemovedNode;
 use crate::membership::driver::health::HealthEvent;
 use crate::membership::driver::invitations::Invitee;
 use crate::membership::driver::{Membership, join_server, registry, startup};
+use crate::membership::witness::{Ports, Restriction};
 use crate::net::exchange::{self, Exchange};
 use crate::net::forward::{self, ForwardStream};
 use crate::net::paths::host;
@@ -176,7 +177,12 @@ impl Cluster {
     /// # Errors
     /// Fails if the invitation cannot be saved, or too many are open.
     pub async fn invite(&self, holder: bool, valid_for: Duration) -> Result<Token, MembershipError> {
-        self.invite_as(if holder { Invitee::Holder } else { Invitee::Full }, valid_for).await
+        if holder {
+            return self
+                .invite_keyless(Restriction { is_witness: false, ports: Ports::new() }, valid_for)
+                .await;
+        }
+        self.invite_as(Invitee::Full, valid_for).await
     }
 
     async fn invite_as(&self, invitee: Invitee, valid_for: Duration) -> Result<Token, MembershipError> {
@@ -247,10 +253,12 @@ impl Cluster {
                     self.require_shared(Exchange::new(to, &request), service)?;
                 }
                 let response = self.until_stopped(self.layers.net.request(to, &request, timeout)).await?;
-                if control::service_of(&request).is_some() && restriction::applies_to(&self.layers.net, to) {
-                    return Ok(restriction::vet_response(response));
+                match restriction::of(&self.layers, to) {
+                    Some(restriction) if control::service_of(&request).is_some() => {
+                        Ok(restriction::vet_response(response, &restriction))
+                    }
+                    _ => Ok(response),
                 }
-                Ok(response)
             }
         }
     }
@@ -515,7 +523,7 @@ impl Cluster {
         let exchange = Exchange { to, what: "a service call" };
         self.require_shared(exchange, &service)?;
         let reply = self.ask(exchange, AnyRequest::Call(service, call), timeout).await?;
-        Ok(if restriction::applies_to(&self.layers.net, to) { restriction::vet_reply(reply) } else { reply })
+        Ok(if restriction::of(&self.layers, to).is_some() { restriction::vet_reply(reply) } else { reply })
     }
 
     /// Sends a request about service definitions to a peer's [`Handler::definitions`], and returns its answer.

@@ -5,6 +5,7 @@ use serde::Serialize;
 use crate::cluster::Layers;
 use crate::config::Peer;
 use crate::membership::Health;
+use crate::membership::witness::Ports;
 
 /// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -32,6 +33,8 @@ pub struct PeerStatus {
     pub fails_audits: bool,
     /// The known reason why the two nodes cannot communicate: a version mismatch, or a ban of this node by the peer.
     pub obstacle: Option<String>,
+    /// The ports to which the peer may pass clients, if it is restricted as a node without the cluster's secret.
+    pub granted_ports: Option<Ports>,
 }
 
 /// The status of all peers, sorted by id.
@@ -52,6 +55,7 @@ pub(crate) fn all(layers: &Layers) -> Vec<PeerStatus> {
             shut_out: layers.net.ban_of(&peer.id).map(|it| it.status(now_ms)),
             fails_audits: !layers.replication.audits.lock().counts(&peer.id),
             obstacle: layers.net.bans.obstacle(&peer.id),
+            granted_ports: layers.membership.registry.restriction(&peer.id).map(|it| it.ports),
             peer,
         }
     };

@@ -1,72 +1,83 @@
-//! What a [restricted witness](crate::membership::witness) may ask of this node, and what its answers may say.
+//! What a [restricted](crate::membership::witness) member may ask of this node, and what its answers may say.
 //!
-//! It votes, reads the state of services, and passes clients on. A request that is not listed here is refused.
+//! It votes, reads the state of services, and passes clients on. A storage-only node also takes part in replication. A
+//! control request that is not listed here is refused.
 
-use std::collections::BTreeSet;
-use std::num::NonZeroU16;
-
-use sustain_proto::NodeId;
+use sustain_proto::internal::{CapabilityReport, CapabilitySet};
 use sustain_proto::wire::{Ballot, Call, Reply, Request, Response};
+use sustain_proto::{NodeId, StoreFormat};
 
-use crate::membership::witness::entry_ports;
-use crate::net::Net;
+use crate::cluster::Layers;
+use crate::membership::witness::{Ports, Restriction};
 
-pub(super) const REFUSAL: &str = "a public entry node may not ask for this";
+pub(super) const REFUSAL: &str = "a node without the cluster's secret may not ask for this";
 
-/// The host ports to which a peer may pass clients, if it is restricted. A node that has just been removed has none.
-pub(super) fn ports_of(net: &Net, peer: NodeId) -> Option<BTreeSet<NonZeroU16>> {
-    match net.peers.get(&peer) {
-        Some(known) => entry_ports(&known.domain),
-        None => Some(BTreeSet::new()),
+/// The log format that enables nothing.
+const FIRST_LOG_FORMAT: u16 = 1;
+
+/// What a peer is restricted to, if it is. A node that has just been removed is left with the least.
+pub(super) fn of(layers: &Layers, peer: NodeId) -> Option<Restriction> {
+    if !layers.net.peers.contains(&peer) {
+        return Some(Restriction { is_witness: true, ports: Ports::new() });
     }
+    layers.membership.registry.restriction(&peer)
 }
 
-pub(super) fn applies_to(net: &Net, peer: NodeId) -> bool {
-    ports_of(net, peer).is_some()
+/// Whether a peer is restricted, and has no part in replication either.
+pub(super) fn is_witness(layers: &Layers, peer: NodeId) -> bool {
+    of(layers, peer).is_some_and(|restriction| restriction.is_witness)
 }
 
 pub(super) const fn allows_request(request: &Request) -> bool {
     matches!(request, Request::Roster { .. } | Request::Forks { .. } | Request::Snapshots { .. })
 }
 
-pub(super) const fn allows_call(call: &Call) -> bool {
-    matches!(
-        call,
-        Call::View(_)
-            | Call::Describe
-            | Call::StoreFormat(_)
-            | Call::LogFormat(_)
-            | Call::Capabilities(_)
-            | Call::Leaving
-    )
+/// Returns a call in the form in which it is answered, or `None` to refuse it. The sender learns this node's formats,
+/// but cannot raise them.
+pub(super) fn vet_call(call: Call) -> Option<Call> {
+    match call {
+        Call::View(_) | Call::Describe | Call::Leaving => Some(call),
+        Call::StoreFormat(_) => Some(Call::StoreFormat(StoreFormat::V1)),
+        Call::LogFormat(_) => Some(Call::LogFormat(FIRST_LOG_FORMAT)),
+        Call::Capabilities(report) => Some(Call::Capabilities(only_supported(&report))),
+        _ => None,
+    }
 }
 
-/// Removes the claims from a response that only a node which runs or stores the service could make.
-pub(super) fn vet_response(response: Response) -> Response {
+fn only_supported(report: &CapabilityReport) -> CapabilityReport {
+    CapabilityReport::new(report.supported(), CapabilitySet::default())
+}
+
+/// Removes the claims from a response that only a node which runs the service could make.
+pub(super) fn vet_response(response: Response, restriction: &Restriction) -> Response {
     match response {
-        Response::Ballot(Ballot { hears, term_known, .. }) => Response::Ballot(Ballot {
+        Response::Ballot(Ballot { hears, term_known, snapshots, .. }) => Response::Ballot(Ballot {
             hears,
             term_known,
             priority: 0,
             eligible: false,
             able: false,
             failed: Vec::new(),
-            snapshots: Vec::new(),
+            snapshots: if restriction.is_witness { Vec::new() } else { snapshots },
         }),
         Response::Claimed { .. } | Response::Refused { .. } => response,
-        _ => Response::refused("a public entry node runs no service"),
+        _ => Response::refused("a node without the cluster's secret runs no service"),
     }
 }
 
-/// Removes the claims from a reply that only a node which runs the service could make. The caller must vet a
-/// [`Reply::Hosting`], whose encoding this crate does not know.
+/// Removes the claims from a reply that only a node which runs the service could make, or that would enable a
+/// capability. The caller must vet a [`Reply::Hosting`], whose encoding this crate does not know, and must not adopt a
+/// [`Reply::StoreFormat`].
 pub(super) fn vet_reply(reply: Reply) -> Reply {
     match reply {
         Reply::View(_)
         | Reply::AnnotatedView(..)
         | Reply::Verdict(_)
         | Reply::Resolved(_)
-        | Reply::Control(_) => Reply::NoService,
+        | Reply::Control(_)
+        | Reply::CpuModel(_) => Reply::NoService,
+        Reply::LogFormat(_) => Reply::LogFormat(FIRST_LOG_FORMAT),
+        Reply::Capabilities(report) => Reply::Capabilities(only_supported(&report)),
         other => other,
     }
 }

@@ -26,7 +26,7 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
             }
             stream = connection.accept_uni() => {
                 let Ok(stream) = stream else { return };
-                if restriction::applies_to(&layers.net, peer) {
+                if restriction::is_witness(layers, peer) {
                     continue;
                 }
                 let handler = layers.handler.clone();
@@ -46,7 +46,7 @@ async fn answer(
 ) {
     let request = read_any(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await;
     let Some(AnyRequest::Request(request)) = request else { return };
-    if restriction::applies_to(&layers.net, peer) && !restriction::allows_request(&request) {
+    if restriction::is_witness(layers, peer) && !restriction::allows_request(&request) {
         return respond(Lane::Bulk, &mut send, &Response::refused(restriction::REFUSAL)).await;
     }
     // The semaphore is never closed.

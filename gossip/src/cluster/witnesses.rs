@@ -1,7 +1,6 @@
-//! Inviting and listing witnesses.
+//! Inviting, listing and restricting the members that lack the cluster's secret.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU16;
 use std::time::Duration;
 
 use sustain_proto::NodeId;
@@ -10,19 +9,38 @@ use sustain_proto::join::Token;
 use super::Cluster;
 use crate::error::MembershipError;
 use crate::membership::driver::invitations::Invitee;
-use crate::membership::witness::is_witness;
-use crate::net::forward::IncomingForward;
+use crate::membership::driver::registry;
+use crate::membership::witness::{Ports, Restriction, is_witness};
 
-/// Creates an invitation that lets one witness join within `valid_for`. With an `entry_domain`, it is restricted.
-///
-/// # Errors
-/// As [`Cluster::invite`].
-pub async fn invite_witness(
-    cluster: &Cluster,
-    entry_domain: Option<String>,
-    valid_for: Duration,
-) -> Result<Token, MembershipError> {
-    cluster.invite_as(entry_domain.map_or(Invitee::Witness, Invitee::Entry), valid_for).await
+impl Cluster {
+    /// Creates an invitation that lets one witness or storage-only node join within `valid_for`.
+    ///
+    /// # Errors
+    /// As [`Cluster::invite`].
+    pub async fn invite_keyless(
+        &self,
+        restriction: Restriction,
+        valid_for: Duration,
+    ) -> Result<Token, MembershipError> {
+        self.invite_as(Invitee::Keyless(restriction), valid_for).await
+    }
+
+    /// What a member, which may be this node, is restricted to. A node that is no member is left with the least.
+    #[must_use]
+    pub fn restriction(&self, node: NodeId) -> Option<Restriction> {
+        if node == self.node_id() {
+            return self.layers.membership.registry.restriction(&node);
+        }
+        super::restriction::of(&self.layers, node)
+    }
+
+    /// Permanently restricts a member like one that was invited with these ports. What it has signed stays valid.
+    ///
+    /// # Errors
+    /// Fails if the node is no other member, the ports are too many, or the roster cannot be saved.
+    pub async fn restrict(&self, node: NodeId, ports: Ports) -> Result<(), MembershipError> {
+        registry::restrict(&self.layers.membership, node, ports).await
+    }
 }
 
 /// The members that are witnesses, which may include this node.
@@ -30,16 +48,4 @@ pub async fn invite_witness(
 pub fn witnesses(cluster: &Cluster) -> BTreeSet<NodeId> {
     let members = cluster.layers.membership.registry.members().into_iter();
     members.filter(|(_, details)| is_witness(&details.domain)).map(|(node, _)| node).collect()
-}
-
-/// Whether a peer is a restricted witness, or no member at all.
-#[must_use]
-pub fn is_restricted_peer(cluster: &Cluster, peer: NodeId) -> bool {
-    super::restriction::applies_to(&cluster.layers.net, peer)
-}
-
-/// The host ports to which the sender of a stream is restricted, if it is a restricted witness.
-#[must_use]
-pub fn granted_ports(incoming: &IncomingForward) -> Option<BTreeSet<NonZeroU16>> {
-    incoming.granted_ports.clone()
 }

@@ -44,8 +44,8 @@ pub enum RosterError {
         /// The node.
         node: NodeId,
     },
-    /// The signer was invited as a public entry node.
-    #[error("a public entry node cannot admit or remove members")]
+    /// The signer is a witness or a storage-only node.
+    #[error("a node without the cluster's secret cannot admit or remove members")]
     Restricted,
 }
 

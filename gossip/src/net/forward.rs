@@ -6,6 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quinn::{RecvStream, SendStream};
@@ -107,11 +108,38 @@ pub struct IncomingForward {
     stream: ForwardStream,
     is_probe: bool,
     address: Option<SocketAddr>,
-    /// The host ports to which the peer is restricted, if it is.
-    pub(crate) granted_ports: Option<BTreeSet<NonZeroU16>>,
+    pub(crate) grant: Grant,
+}
+
+/// Looks up the host ports to which a peer is restricted. A peer can become restricted while its streams last.
+#[derive(Clone)]
+pub struct Grant(Arc<dyn Fn() -> Option<BTreeSet<NonZeroU16>> + Send + Sync>);
+
+impl Grant {
+    pub(crate) fn new(look_up: impl Fn() -> Option<BTreeSet<NonZeroU16>> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(look_up))
+    }
+
+    /// The ports, or `None` while the peer is not restricted.
+    #[must_use]
+    pub fn ports(&self) -> Option<BTreeSet<NonZeroU16>> {
+        (self.0)()
+    }
+}
+
+impl std::fmt::Debug for Grant {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Grant").field(&self.ports()).finish()
+    }
 }
 
 impl IncomingForward {
+    /// What the peer has been granted.
+    #[must_use]
+    pub const fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
     /// Whether it is the peer's health probe rather than a client.
     #[must_use]
     pub const fn is_probe(&self) -> bool {
@@ -221,5 +249,5 @@ pub(crate) async fn receive(
     if matches!(purpose, Purpose::Log) {
         stream.prioritize();
     }
-    Some((service, purpose, IncomingForward { stream, is_probe, address, granted_ports: None }))
+    Some((service, purpose, IncomingForward { stream, is_probe, address, grant: Grant::new(|| None) }))
 }

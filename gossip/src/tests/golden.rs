@@ -7,7 +7,7 @@ use quinn::ConnectionId;
 use sustain_proto::NodeId;
 
 use super::frozen;
-use crate::membership::witness::{WITNESS_DOMAIN, entry_domain, entry_ports, is_witness};
+use crate::membership::witness::{Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
 use crate::net::channel::{Channel, first_id_for_logs};
 
 #[test]
@@ -28,8 +28,17 @@ fn the_first_id_of_a_connection_for_logs_is_frozen() {
 #[test]
 fn the_domain_of_a_public_entry_node_is_frozen() {
     let ports = BTreeSet::from([80, 443].map(|port| NonZeroU16::new(port).unwrap()));
-    let bytes = frozen::assert_bytes("entry-domain", &[entry_domain(&ports).into_bytes()]).remove(0);
+    let label = Restriction { is_witness: true, ports: ports.clone() }.label();
+    let bytes = frozen::assert_bytes("entry-domain", &[label.into_bytes()]).remove(0);
     let domain = String::from_utf8(bytes).unwrap();
     assert!(is_witness(&domain));
     assert_eq!(entry_ports(&domain), Some(ports));
+}
+
+#[test]
+fn the_label_of_a_storage_only_node_is_frozen() {
+    let ports = BTreeSet::from([80, 443].map(|port| NonZeroU16::new(port).unwrap()));
+    let holders = [BTreeSet::new(), ports].map(|ports| Restriction { is_witness: false, ports });
+    let decode = |bytes: &[u8]| Restriction::of_label(std::str::from_utf8(bytes).unwrap()).unwrap();
+    frozen::assert_values("holder-label", &holders, |holder| holder.label().into_bytes(), decode);
 }

@@ -293,8 +293,8 @@ async fn a_public_entry_node_can_neither_move_nor_lead_a_service() {
     use sustain_proto::{Held, Term};
 
     let mut nodes = harness::start(2, &Tuning::default()).await;
-    let domain = Some("sustain:witness:443".to_owned());
-    let token = crate::internal::invite_witness(&nodes[0].cluster, domain, DAY).await.unwrap();
+    let restriction = crate::internal::Restriction::of_label("sustain:witness:443").unwrap();
+    let token = nodes[0].cluster.invite_keyless(restriction, DAY).await.unwrap();
     let (socket, mut config) = join_by(&nodes[0], &token, "rented").await.unwrap();
     // The node claims to be an ordinary member.
     config.own.domain.clear();
@@ -316,16 +316,58 @@ async fn a_public_entry_node_can_neither_move_nor_lead_a_service() {
             Request::Favour { service: service(), term },
         ] {
             let answer = format!("{:?}", entry.cluster.request(node.id(), request, TIMEOUT).await);
-            assert!(answer.contains("a public entry node may not"), "{answer}");
+            assert!(answer.contains("without the cluster's secret"), "{answer}");
         }
         let resolve = Call::Resolve { keep: Held { term, seq: 1 }, force: true };
         let reply = entry.cluster.call(node.id(), service(), resolve, TIMEOUT).await.unwrap();
-        assert!(matches!(reply, Reply::Refused(why) if why.contains("public entry")));
+        assert!(matches!(reply, Reply::Refused(why) if why.contains("secret")));
         entry.cluster.open_log(node.id(), service()).await.unwrap_err();
         let ballot = node.cluster.request(entry.id(), poll, TIMEOUT).await.unwrap();
         assert!(matches!(ballot, Response::Ballot(ballot) if !ballot.eligible));
         assert!(!node.recorder.events().iter().any(|event| matches!(event, Event::Message(..))));
     }
     nodes.push(entry);
+    harness::stop(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_storage_only_node_can_neither_change_the_members_nor_control_a_service() {
+    use sustain_proto::wire::{Call, Reply, Request};
+    use sustain_proto::{Fact, Held, Removal, Term};
+
+    let mut nodes = harness::start(2, &Tuning::default()).await;
+    let token = nodes[0].cluster.invite(true, DAY).await.unwrap();
+    let (socket, config) = join_by(&nodes[0], &token, "nas").await.unwrap();
+    let holder = TestNode::start(2, socket, config);
+    let service = || harness::service_name("mail");
+    for node in &nodes {
+        holder.wait_reachable(&[node.id()]).await;
+        node.wait_reachable(&[holder.id()]).await;
+        let pushed = node.push("mail", b"x").snapshot;
+        let term = Term { node: holder.id(), ..node.store.manifest(pushed).unwrap().0.term };
+        for request in [
+            Request::Move { service: service(), to: nodes[1].id() },
+            Request::Claim { service: service(), term, origin: None },
+            Request::Favour { service: service(), term },
+        ] {
+            let answer = format!("{:?}", holder.cluster.request(node.id(), request, TIMEOUT).await);
+            assert!(answer.contains("without the cluster's secret"), "{answer}");
+        }
+        let resolve = Call::Resolve { keep: Held { term, seq: 1 }, force: true };
+        let reply = holder.cluster.call(node.id(), service(), resolve, TIMEOUT).await.unwrap();
+        assert!(matches!(&reply, Reply::Refused(why) if why.contains("secret")), "{reply:?}");
+        let manifest = Request::GetManifest { id: pushed };
+        holder.cluster.request(node.id(), manifest, TIMEOUT).await.expect("it still stores snapshots");
+    }
+    holder.cluster.remove(nodes[1].id()).await.unwrap_err();
+
+    // A changed program signs the removal anyway.
+    let removal = Removal { node: nodes[1].id(), by: holder.id() };
+    let removal = Fact::Removal(crate::membership::sign(&holder.config.key, removal).unwrap());
+    let mut roster = startup::roster(&nodes[0].config, nodes[0].config.listen).unwrap();
+    roster.merge(nodes[0].cluster.layers().membership.registry.facts_for(holder.id()));
+    assert_eq!(roster.merge([removal]).refused, 1);
+    assert_eq!(roster.members().len(), 3);
+    nodes.push(holder);
     harness::stop(&nodes).await;
 }

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::future::ready;
-use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sustain_gateway::internal::GuestPorts;
-use sustain_gossip::internal::{granted_ports, service_of};
+use sustain_gossip::internal::{SecretFile, service_of};
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
 use sustain_proto::internal::InputPart;
@@ -20,8 +18,9 @@ use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
+use super::public_entry::Reach;
 use crate::api::admin::common_cpu;
-use crate::config::{ResolvedService, ServiceSpec, load_secrets};
+use crate::config::{NodeSettings, ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
 use crate::hosting::Hosting;
@@ -53,8 +52,8 @@ pub(crate) struct NodeHandler {
     pub(crate) returned: mpsc::Sender<ServiceName>,
     /// The file with the cluster's secrets.
     pub(crate) secret_file: Option<PathBuf>,
-    /// The configuration's services, which are offered to a joining node. Created ones reach it by themselves.
-    pub(crate) offered: Vec<Offered>,
+    /// The configuration, whose services are offered to a joining node. Created ones reach it by themselves.
+    pub(crate) config: watch::Receiver<Arc<NodeSettings>>,
     pub(crate) store: Store,
     pub(crate) logs: LogReplicas,
     pub(crate) observers: Observers,
@@ -69,6 +68,11 @@ impl NodeHandler {
     pub(super) fn is_service(&self) -> impl Fn(&ServiceName) -> bool + Send + Sync + use<> {
         let (services, definitions) = (self.services.clone(), self.definitions.clone());
         move |name| services.get(name).is_some() || definitions.get(name).is_some()
+    }
+
+    /// What the sender of a stream may reach of a service.
+    fn reach(&self, from: NodeId, service: ServiceName, incoming: &IncomingForward) -> Reach {
+        Reach::new(self.services.clone(), self.definitions.clone(), service, from, incoming.grant().clone())
     }
 
     /// Answers the primary of `term`, which offers a service to this node. A node that is still starting the service,
@@ -213,9 +217,13 @@ impl Handler for NodeHandler {
         }
     }
 
+    fn describe_host(&self, question: Vec<u8>) -> BoxFuture<Reply> {
+        Box::pin(self.hosting.clone().reply_to_keyless(question))
+    }
+
     fn connect(
         &self,
-        _from: NodeId,
+        from: NodeId,
         service: ServiceName,
         guest_port: NonZeroU16,
         incoming: IncomingForward,
@@ -223,12 +231,9 @@ impl Handler for NodeHandler {
         let Some(Entry { handle, settings, .. }) = self.services.get(&service) else {
             return Box::pin(incoming.refuse("there is no such service"));
         };
-        if granted_ports(&incoming)
-            .is_some_and(|ports| !reach(&settings, &ports).tcp.contains(&guest_port.get()))
-        {
-            return Box::pin(
-                incoming.refuse("the invitation of the public entry node does not list this port"),
-            );
+        let reach = self.reach(from, service, &incoming).ports();
+        if reach.is_some_and(|ports| !ports.tcp.contains(&guest_port.get())) {
+            return Box::pin(incoming.refuse("the port is not open to this public entry node"));
         }
         // A node with wire version 4 sends no header, so its client could send a forged one.
         if settings.proxy_protocol.contains(&guest_port)
@@ -252,14 +257,8 @@ impl Handler for NodeHandler {
         let Some(handle) = self.services.handle(&service) else {
             return Box::pin(incoming.refuse("there is no such service"));
         };
-        let granted = granted_ports(&incoming);
-        let services = self.services.clone();
-        // The service's forwards can change while the tunnel lasts.
-        let current_reach = move || {
-            let ports = granted.as_ref()?;
-            Some(services.get(&service).map(|entry| reach(&entry.settings, ports)).unwrap_or_default())
-        };
-        Box::pin(serve_tunnel(handle.target(), from, id, incoming, current_reach))
+        let reach = self.reach(from, service, &incoming);
+        Box::pin(serve_tunnel(handle.target(), from, id, incoming, move || reach.ports()))
     }
 
     fn input(
@@ -324,8 +323,15 @@ impl Handler for NodeHandler {
         }
     }
 
+    fn secret_files(&self) -> Vec<SecretFile> {
+        let config = self.config.borrow().clone();
+        let own = config.services.iter().filter_map(|service| service.secret_file.as_ref());
+        let read = |path: &PathBuf| Some(SecretFile::new(load_secrets(path).ok()?, &path.metadata().ok()?));
+        self.secret_file.iter().chain(own).filter_map(read).collect()
+    }
+
     fn services(&self) -> Vec<Offered> {
-        self.offered.clone()
+        self.config.borrow().file_services().iter().map(Into::into).collect()
     }
 
     fn imported(&self, snapshots: Vec<SnapshotId>) {
@@ -375,15 +381,6 @@ impl Handler for NodeHandler {
             }
         }
     }
-}
-
-/// The ports in a service's guest to which these host ports lead. Only created services have public entry nodes.
-fn reach(settings: &ResolvedService, host_ports: &BTreeSet<NonZeroU16>) -> GuestPorts {
-    let is_granted =
-        |listen: SocketAddr| settings.is_created && host_ports.iter().any(|port| port.get() == listen.port());
-    let tcp = settings.forwards.iter().filter(|it| is_granted(it.listen)).map(|it| it.guest_port.get());
-    let udp = settings.udp_forwards.iter().filter(|it| is_granted(it.listen)).map(|it| it.guest_port.get());
-    GuestPorts { tcp: tcp.collect(), udp: udp.collect() }
 }
 
 /// Prunes what rebases of these services have replaced. For plain files that may include snapshots that this node has

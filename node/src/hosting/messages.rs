@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::internal::is_restricted_peer;
+use sustain_gossip::internal::Ports;
 use sustain_gossip::{Cluster, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName};
@@ -34,6 +34,8 @@ pub(crate) enum Question {
     SetDrained(bool),
     /// Asks what the receiver offers to a new service.
     Offer,
+    /// Asks what the receiver's configuration makes of it.
+    Role,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +52,19 @@ pub(crate) enum Answer {
         /// Whether the node has the consent `outbound-lan`.
         reaches_lan: bool,
     },
+    Role(Role),
+}
+
+/// What a node's configuration makes of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Role {
+    /// Whether it lacks the cluster's secret.
+    pub(crate) is_keyless: bool,
+    /// Its `public-entry`.
+    pub(crate) ports: Ports,
+    /// The services in its file.
+    pub(crate) services: Vec<ServiceName>,
 }
 
 /// What a node tells its peers about its host.
@@ -69,6 +84,14 @@ pub(crate) struct Report {
 }
 
 impl Hosting {
+    /// Answers the call of a peer without the cluster's secret. It may only ask for the report.
+    pub(crate) async fn reply_to_keyless(self: Arc<Self>, bytes: Vec<u8>) -> Reply {
+        match serde_json::from_slice(&bytes) {
+            Ok(Question::Report) => self.reply(bytes).await,
+            _ => Reply::Refused("a node without the cluster's secret may only ask for a report".to_owned()),
+        }
+    }
+
     /// Answers the call of a peer.
     pub(crate) async fn reply(self: Arc<Self>, bytes: Vec<u8>) -> Reply {
         let answer = match serde_json::from_slice(&bytes) {
@@ -90,6 +113,13 @@ impl Hosting {
                 let reaches_lan = settings.options.allow.contains(&Consent::OutboundLan);
                 let room = spawn_blocking(move || room_bytes(&settings.store, &settings.run)).await;
                 return Answer::Offer { room_bytes: room.unwrap_or_default(), reaches_lan };
+            }
+            Question::Role => {
+                return Answer::Role(Role {
+                    is_keyless: self.config.secret_file.is_none(),
+                    ports: self.reloaded.borrow().options.public_entry.clone(),
+                    services: self.config.services.iter().map(|service| service.name.clone()).collect(),
+                });
             }
             Question::Objections { node, drained } => {
                 // The node may be switched off before this one has asked for its next report.
@@ -149,8 +179,9 @@ fn least_offset_ms(sent_ms: u64, theirs_ms: u64, received_ms: u64) -> i64 {
 async fn call(cluster: &Cluster, node: NodeId, question: &Question) -> Result<Answer, String> {
     let ignored = ServiceName::new("hosting").map_err(|error| error.to_string())?;
     let bytes = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+    let is_untrusted = cluster.restriction(node).is_some_and(|it| it.is_public_witness());
     match cluster.call(node, ignored, Call::Hosting(bytes), TIMEOUT).await {
-        Ok(Reply::Hosting(bytes)) if is_restricted_peer(cluster, node) => Ok(vetted(&bytes)),
+        Ok(Reply::Hosting(bytes)) if is_untrusted => Ok(vetted(&bytes)),
         Ok(Reply::Hosting(bytes)) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
         Ok(Reply::NoService) => Ok(Answer::Untrusted),
         Ok(Reply::Refused(why)) => Err(why),
@@ -233,6 +264,19 @@ mod tests {
         crate::frozen::assert_values(
             "hosting-answer",
             &answers,
+            |value| serde_json::to_vec(value).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
+
+    #[test]
+    fn the_messages_of_version_9_are_frozen() {
+        assert_eq!(serde_json::to_string(&Question::Role).unwrap(), r#""role""#);
+        let ports = ["443".parse().unwrap()].into();
+        let role = Answer::Role(Role { is_keyless: true, ports, services: vec!["web".parse().unwrap()] });
+        crate::frozen::assert_values(
+            "hosting-answer-9",
+            &[role],
             |value| serde_json::to_vec(value).unwrap(),
             |bytes| serde_json::from_slice(bytes).unwrap(),
         );

@@ -83,6 +83,7 @@ struct Queued {
 async fn read_ahead(
     carrier: &Carrier,
     from: NodeId,
+    may_lead: bool,
     service: &ServiceName,
     mut stream: impl AsyncRead + Unpin,
     queue: mpsc::Sender<Queued>,
@@ -108,6 +109,9 @@ async fn read_ahead(
         };
         if request.term().node != from {
             return Err(io::Error::other("the request has another node's term"));
+        }
+        if !may_lead {
+            return Err(io::Error::other("a node without the cluster's secret cannot lead a log"));
         }
         let bytes = match &request {
             Request::Append { entries, .. } => entries.iter().map(|entry| entry.payload().len()).sum(),
@@ -306,10 +310,11 @@ impl LogReplicas {
     /// disk needs one sync for all that has arrived meanwhile.
     pub(crate) async fn serve(self, from: NodeId, service: ServiceName, incoming: IncomingForward) {
         let serve = async {
+            let may_lead = incoming.grant().ports().is_none();
             let (requests, replies) = tokio::io::split(incoming.accept().await?);
             let (sender, queue) = mpsc::channel(IN_FLIGHT_MAX as usize);
             tokio::select! {
-                ended = read_ahead(&self.carrier, from, &service, requests, sender) => ended,
+                ended = read_ahead(&self.carrier, from, may_lead, &service, requests, sender) => ended,
                 ended = self.answer(&service, queue, replies) => ended,
             }
         };
@@ -398,7 +403,7 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = read_ahead(&replicas.carrier, term.node, &service, requests, sender) => panic!("{ended:?}"),
+            ended = read_ahead(&replicas.carrier, term.node, true, &service, requests, sender) => panic!("{ended:?}"),
             ended = replicas.answer(&service, queue, replies) => panic!("{ended:?}"),
             asked = tokio::time::timeout(Duration::from_secs(30), ask) => asked.unwrap(),
         }

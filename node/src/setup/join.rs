@@ -176,11 +176,12 @@ impl NewNode {
 }
 
 /// This node first, then the others. A configuration cannot repeat a name or an address, so only the first such node
-/// is kept.
+/// is kept. Nor can it say that a storage-only node is restricted, so it would give that node back its powers.
 fn nodes_of(roster: &Roster) -> Vec<NodeConfig> {
     let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     let me = roster.me();
     let mut members: Vec<_> = roster.members().iter().collect();
+    members.retain(|(node, _)| **node == me || !roster.is_restricted_holder(node));
     members.sort_by_key(|(node, _)| **node != me);
     let mut nodes = Vec::new();
     for (id, details) in members {

@@ -11,8 +11,6 @@ use crate::cluster::Cluster;
 use crate::command_failover::example;
 use crate::support::Bench;
 
-const WITNESS: usize = 2;
-
 /// Drains the first of two nodes while the service's start on the second one runs the shell command `fault`.
 fn drain_to_a_faulty_node(fault: &str, options: &[&str]) {
     let bench = Bench::new();
@@ -63,14 +61,14 @@ fn with_witness(bench: &Bench) -> Cluster {
 }
 
 #[test]
-fn a_witness_remembers_a_drained_pc_while_the_other_answers_late() {
+fn a_drained_pc_needs_the_witness_while_the_other_answers_late() {
     let bench = Bench::new();
     let cluster = with_witness(&bench);
     cluster.wait("the drain", || cluster.at(0, &["drain", "node-1"]));
     for _ in 0..40 {
         cluster.signal(1, Signal::STOP);
         let (code, printed) = std::thread::scope(|scope| {
-            let drain = scope.spawn(|| run(&cluster, WITNESS, "drain node-3 --timeout 1s"));
+            let drain = scope.spawn(|| run(&cluster, 0, "drain node-3 --timeout 1s"));
             sleep(Duration::from_millis(300));
             cluster.signal(1, Signal::CONT);
             drain.join().unwrap()
@@ -86,15 +84,13 @@ fn a_witness_is_needed_while_the_service_is_down() {
     let mut cluster = with_witness(&bench);
     cluster.kill_with_vm(0);
     cluster.kill(1);
-    cluster.wait_for_peers(WITNESS);
-    expect(&cluster, WITNESS, "drain node-3", 11, "no reachable node");
 
     // The PC that returns cannot start the service, which therefore has no primary.
     fs::write(bench.path("programs").join("start"), "#!/bin/sh\nexit 1\n").unwrap();
     cluster.spawn(1);
-    cluster.wait_for_peers(WITNESS);
+    cluster.wait_for_peers(1);
     for _ in 0..10 {
-        expect(&cluster, WITNESS, "drain node-3 --timeout 1s", 11, "nothing was changed");
+        expect(&cluster, 1, "drain node-3 --timeout 1s", 11, "nothing was changed");
         sleep(Duration::from_millis(100));
     }
 }

@@ -48,9 +48,7 @@ fn a_witness_joins_once_and_gets_neither_the_secret_nor_snapshots() {
     let cluster = two_pcs_and_a_witness();
     assert!(!cluster.config(WITNESS).with_file_name("cluster.secret").exists());
     let refusal = |node, arguments: &[&str]| cluster.try_at(node, arguments).unwrap_err().to_string();
-    for node in [0, WITNESS] {
-        assert!(refusal(node, &["invite", "--witness"]).contains("already has the witness node-3"));
-    }
+    assert!(refusal(0, &["invite", "--witness"]).contains("already has the witness node-3"));
     let region = format!("data={}", guest().join("vmlinuz").display());
     let push = |losses| ["push", "files", "--region", &region, "--wait", losses];
     assert!(refusal(0, &push("1")).contains("--wait 0"));

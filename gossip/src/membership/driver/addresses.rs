@@ -44,6 +44,11 @@ fn save(path: &Path, addresses: &Addresses) -> Result<(), RosterFileError> {
     file::replace(path, &bytes.map_err(|source| RosterFileError::Damaged { path: path.to_owned(), source })?)
 }
 
+/// The addresses at which a peer was last known, or none if the file is unreadable.
+pub(super) fn last_known(roster_file: &Path, peer: &NodeId) -> Vec<Address> {
+    load(&beside(roster_file)).unwrap_or_default().remove(peer).unwrap_or_default()
+}
+
 fn load(path: &Path) -> Result<Addresses, RosterFileError> {
     let Some(bytes) = file::read(path, FORMAT.bytes_max)? else { return Ok(Addresses::new()) };
     sustain_proto::decode(FORMAT, &bytes)

@@ -11,6 +11,7 @@ use sustain_proto::{CodecError, Format, NodeId};
 use crate::error::{MembershipError, RosterFileError, StartError};
 use crate::limits;
 use crate::membership::roster::file;
+use crate::membership::witness::{Ports, Restriction, entry_ports};
 
 const FORMAT: Format = Format {
     name: "list of invitations",
@@ -19,19 +20,15 @@ const FORMAT: Format = Format {
     bytes_max: limits::INVITATIONS_FILE_BYTES_MAX,
 };
 
-/// The format of the file while it has an invitation for a public entry node. Each entry is followed by its domain.
+/// The format of the file while it has an invitation for a public entry node. Each entry is followed by its label.
 const WITH_DOMAINS: Format = Format { magic: *b"SURe", bytes_max: 2 * FORMAT.bytes_max, ..FORMAT };
 
 /// The kind of member that an invitation admits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Invitee {
     Full,
-    /// The node stores snapshots, and receives no secrets.
-    Holder,
-    /// The node only votes, and receives no secrets.
-    Witness,
-    /// The node is a restricted witness with this failure domain.
-    Entry(String),
+    /// A witness or a storage-only node, which receives no secrets.
+    Keyless(Restriction),
 }
 
 /// An issued invitation.
@@ -44,7 +41,7 @@ struct Invitation {
     holder: bool,
     /// The node that redeemed the invitation. It may retry, because the response may have been lost.
     used_by: Option<NodeId>,
-    /// The failure domain of a restricted witness.
+    /// The label of the restriction, if that has ports.
     #[serde(skip)]
     domain: Option<String>,
 }
@@ -55,9 +52,10 @@ impl Invitation {
         if self.expires_ms <= now_ms {
             return None;
         }
-        let usual = if self.holder { Invitee::Holder } else { Invitee::Full };
-        let witness = self.domain.clone().map_or(Invitee::Witness, Invitee::Entry);
-        [usual, witness].into_iter().find(|invitee| hash(secret, invitee) == self.hash)
+        let ports: Ports = self.domain.as_deref().and_then(entry_ports).unwrap_or_default();
+        let keyless = |is_witness| Invitee::Keyless(Restriction { is_witness, ports: ports.clone() });
+        let usual = if self.holder { keyless(false) } else { Invitee::Full };
+        [usual, keyless(true)].into_iter().find(|invitee| hash(secret, invitee) == self.hash)
     }
 }
 
@@ -96,7 +94,10 @@ impl Invitations {
         }
         let holder = invitee != Invitee::Full;
         let hash = hash(&secret, &invitee);
-        let domain = if let Invitee::Entry(domain) = invitee { Some(domain) } else { None };
+        let domain = match invitee {
+            Invitee::Keyless(restriction) if !restriction.ports.is_empty() => Some(restriction.label()),
+            _ => None,
+        };
         list.push(Invitation { hash, expires_ms, holder, used_by: None, domain });
         self.save(&list)?;
         Ok(secret)
@@ -163,8 +164,8 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invitation>, CodecError> {
 /// Hashes a secret. That of a witness has its own context, so a release without witnesses does not find it in the file.
 fn hash(secret: &[u8; 16], invitee: &Invitee) -> [u8; 32] {
     let context = match invitee {
-        Invitee::Full | Invitee::Holder => "sustain 2026 invitation v1",
-        Invitee::Witness | Invitee::Entry(_) => "sustain 2026 witness invitation v1",
+        Invitee::Keyless(restriction) if restriction.is_witness => "sustain 2026 witness invitation v1",
+        _ => "sustain 2026 invitation v1",
     };
     blake3::derive_key(context, secret)
 }
@@ -173,6 +174,10 @@ fn hash(secret: &[u8; 16], invitee: &Invitee) -> [u8; 32] {
 mod tests {
     use super::*;
 
+    fn keyless(label: &str) -> Invitee {
+        Invitee::Keyless(Restriction::of_label(label).unwrap())
+    }
+
     #[test]
     fn an_invitation_admits_one_node_even_across_a_restart() {
         let directory = tempfile::tempdir().unwrap();
@@ -180,13 +185,13 @@ mod tests {
         let (one, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let invitations = Invitations::load(file.clone()).unwrap();
         assert!(!invitations.any_open(0));
-        let secret = invitations.create(Invitee::Holder, 0, 1_000).unwrap();
+        let secret = invitations.create(keyless("sustain:keyless:"), 0, 1_000).unwrap();
         let bytes = std::fs::read(file.as_ref().unwrap()).unwrap();
         assert!(!bytes.windows(16).any(|window| window == secret), "the file contains no usable secret");
         assert_eq!(invitations.redeem(&[0; 16], one, 5), Err(JoinRefusal::Unknown));
         let again = Invitations::load(file.clone()).unwrap();
         assert!(again.any_open(5));
-        assert_eq!(again.check(&secret, other, 5), Ok(Invitee::Holder));
+        assert_eq!(again.check(&secret, other, 5), Ok(keyless("sustain:keyless:")));
         assert_eq!(again.redeem(&secret, one, 5), Ok(true));
         assert_eq!(again.check(&secret, other, 5), Err(JoinRefusal::Used));
         assert!(!again.any_open(5));
@@ -200,7 +205,12 @@ mod tests {
     fn the_ports_of_a_public_entry_node_outlast_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let load = || Invitations::load(Some(directory.path().join("node.invitations"))).unwrap();
-        let invitees = [Invitee::Full, Invitee::Entry("sustain:witness:443".to_owned()), Invitee::Witness];
+        let invitees = [
+            Invitee::Full,
+            keyless("sustain:witness:443"),
+            keyless("sustain:keyless:80"),
+            keyless("sustain:witness:"),
+        ];
         let secrets = invitees.clone().map(|invitee| load().create(invitee, 0, 1_000).unwrap());
         assert_eq!(
             secrets.map(|secret| load().check(&secret, NodeId::from_bytes([1; 32]), 5).unwrap()),
@@ -225,7 +235,7 @@ mod tests {
         let load = || Invitations::load(Some(path.clone())).unwrap();
         let secret = [7; 16];
         let node = NodeId::from_bytes([0x11; 32]);
-        let hash = hash(&secret, &Invitee::Witness);
+        let hash = hash(&secret, &keyless("sustain:witness:"));
         load()
             .save(&vec![Invitation {
                 hash,
@@ -236,13 +246,13 @@ mod tests {
             }])
             .unwrap();
         crate::tests::frozen::assert_bytes("witness-invitation", &[std::fs::read(&path).unwrap()]);
-        assert_eq!(load().check(&secret, node, 5), Ok(Invitee::Witness));
+        assert_eq!(load().check(&secret, node, 5), Ok(keyless("sustain:witness:")));
     }
 
     #[test]
     fn the_invitation_of_a_public_entry_node_is_frozen() {
         let domain = "sustain:witness:80,443".to_owned();
-        let invitee = Invitee::Entry(domain.clone());
+        let invitee = keyless(&domain);
         let secret = [7; 16];
         let list = vec![Invitation {
             hash: hash(&secret, &invitee),

@@ -15,7 +15,7 @@ use crate::limits;
 use crate::membership::driver::Membership;
 use crate::membership::driver::invitations::Invitee;
 use crate::membership::driver::registry;
-use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
+use crate::membership::witness::{is_restricted, is_witness};
 use crate::net::{frames, paths, quic};
 use crate::util::wall_ms;
 
@@ -87,20 +87,26 @@ async fn admit(
         }
     }
     // Check the invitation first, so that an uninvited node learns nothing about the members.
-    match membership.invitations.check(&secret, node, wall_ms())? {
-        Invitee::Witness => WITNESS_DOMAIN.clone_into(&mut details.domain),
-        Invitee::Entry(domain) => {
-            // The admission of a member is not repeated, so it would stay unrestricted.
-            if membership.registry.members().get(&node).is_some_and(|known| known.domain != domain) {
-                return Err(JoinRefusal::Other { reason: "this key already belongs to a member".to_owned() });
-            }
-            details.domain = domain;
-        }
-        Invitee::Full | Invitee::Holder if is_witness(&details.domain) => {
-            let reason = format!("the domain {WITNESS_DOMAIN} needs a token from `snapctl invite --witness`");
+    let restriction = match membership.invitations.check(&secret, node, wall_ms())? {
+        Invitee::Full => None,
+        Invitee::Keyless(restriction) => Some(restriction),
+    };
+    // The admission of a member is not repeated, so it would keep what it may do now.
+    if membership.registry.members().contains_key(&node)
+        && membership.registry.restriction(&node) != restriction
+    {
+        return Err(JoinRefusal::Other { reason: "this key already belongs to a member".to_owned() });
+    }
+    match &restriction {
+        Some(restriction) if restriction.is_witness => details.domain = restriction.label(),
+        _ if is_witness(&details.domain) || is_restricted(&details.domain) => {
+            let reason = format!(
+                "the domain {} is reserved; a witness needs a token from `snapctl invite --witness`",
+                details.domain.escape_debug()
+            );
             return Err(JoinRefusal::Other { reason });
         }
-        Invitee::Full | Invitee::Holder => {}
+        _ => {}
     }
     check(membership, node, &details)?;
     let known = membership.clone();
@@ -109,7 +115,11 @@ async fn admit(
     let holder =
         redeemed.map_err(|_| JoinRefusal::Other { reason: "this node is stopping".to_owned() })??;
     update_admission(membership);
-    registry::admit(membership, node, details.clone()).await.map_err(|error| match error {
+    let mut admitted = details.clone();
+    if let Some(restriction) = restriction {
+        admitted.domain = restriction.label();
+    }
+    registry::admit(membership, node, admitted).await.map_err(|error| match error {
         MembershipError::Roster(RosterError::Removed { .. }) => JoinRefusal::Removed,
         error => JoinRefusal::Other { reason: error_chain(&error) },
     })?;

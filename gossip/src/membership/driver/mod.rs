@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 mod connection;
+pub(crate) mod copies;
 pub(crate) mod health;
 pub(crate) mod invitations;
 pub(crate) mod join_client;

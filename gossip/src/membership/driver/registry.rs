@@ -22,6 +22,7 @@ use crate::membership::roster::deferred::DeferredFacts;
 use crate::membership::roster::facts::Outline;
 use crate::membership::roster::file;
 use crate::membership::roster::{Merged, RemovedNode, Roster};
+use crate::membership::witness::{Ports, Restriction};
 use crate::net::peer_score::Violation;
 use crate::net::quic;
 
@@ -53,6 +54,10 @@ impl Registry {
 
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Details> {
         self.roster.lock().members().clone()
+    }
+
+    pub(crate) fn restriction(&self, node: &NodeId) -> Option<Restriction> {
+        self.roster.lock().restriction(node).cloned()
     }
 
     pub(crate) fn inviter(&self) -> Option<NodeId> {
@@ -145,6 +150,16 @@ pub(crate) async fn admit(
 /// Permanently removes a node, then saves and announces the change.
 pub(crate) async fn remove(membership: &Arc<Membership>, node: NodeId) -> Result<(), MembershipError> {
     membership.registry.roster.lock().remove(node)?;
+    apply(membership).await
+}
+
+/// Permanently restricts a member, then saves and announces the change.
+pub(crate) async fn restrict(
+    membership: &Arc<Membership>,
+    node: NodeId,
+    ports: Ports,
+) -> Result<(), MembershipError> {
+    membership.registry.roster.lock().restrict(node, ports)?;
     apply(membership).await
 }
 

@@ -1,13 +1,15 @@
 //! Logic: the facts of a roster, as a set that converges under any order and repetition of merges.
 //!
 //! The greatest fact is kept for each key. The key of a record or a removal is its node; the key of an admission is
-//! its node and its signer. The greatest record is the one with the highest version. Merging takes the maximum, so it
-//! is commutative, associative and idempotent.
+//! its node and its signer. The greatest record is the one with the highest version, and an admission that restricts
+//! is greater than one that does not. Merging takes the maximum, so it is commutative, associative and idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Admission, Fact, NodeId, Record, Removal, Signed};
+
+use crate::membership::witness::is_restricted;
 
 /// The BLAKE3 hash of all facts, for testing two sets for equality.
 pub type Digest = [u8; 32];
@@ -37,7 +39,7 @@ impl Facts {
         match fact {
             Fact::Record(it) => self.records.get(&it.body.node).is_none_or(|held| it > held),
             Fact::Admission(it) => {
-                self.admissions.get(&(it.body.node, it.body.by)).is_none_or(|held| it > held)
+                self.admissions.get(&(it.body.node, it.body.by)).is_none_or(|held| rank(it) > rank(held))
             }
             Fact::Removal(it) => self.removals.get(&it.body.node).is_none_or(|held| it > held),
         }
@@ -64,6 +66,11 @@ impl Facts {
             }
         }
         is_news
+    }
+
+    /// Takes out a node's removal, so that one by another signer can replace it.
+    pub(super) fn forget_removal(&mut self, node: &NodeId) {
+        self.removals.remove(node);
     }
 
     /// A node's own record, with its signature.
@@ -159,6 +166,10 @@ impl Facts {
         let lacks = |fact: &Fact| !outline.hashes.contains(&short_hash(outline.nonce, fact));
         self.iter().filter(lacks).take(count_max).collect()
     }
+}
+
+fn rank(admission: &Signed<Admission>) -> (bool, &Signed<Admission>) {
+    (is_restricted(&admission.body.details.domain), admission)
 }
 
 fn encoded(fact: &Fact) -> Vec<u8> {

@@ -12,7 +12,8 @@
 //! removed node until the removal reaches it: no clock orders the facts.
 //!
 //! A [restricted](super::witness) member can neither admit nor remove. Like any node, it re-admits known ones to keep
-//! its own view. The others store those admissions so that all digests agree, but give them no effect.
+//! its own view. The others store those admissions so that all digests agree, but give them no effect. A node
+//! that restricts an existing member signs that member's admissions and removals anew, so that they stay valid.
 
 pub(crate) mod deferred;
 pub(super) mod facts;
@@ -29,7 +30,7 @@ use sustain_proto::{Admission, Details, Fact, NodeId, Record, Removal};
 use crate::error::{RosterError, StatementError};
 use crate::identity::NodeKey;
 use crate::limits;
-use crate::membership::witness::{is_restricted, is_witness};
+use crate::membership::witness::{Ports, Restriction, is_restricted, is_witness};
 use facts::{Digest, Facts};
 use trust::{closure, is_harmless, named, signer, validate};
 
@@ -73,6 +74,7 @@ pub struct Roster {
     configured: BTreeMap<NodeId, Details>,
     facts: Facts,
     members: BTreeMap<NodeId, Details>,
+    restrictions: BTreeMap<NodeId, Restriction>,
     digest: Digest,
 }
 
@@ -89,7 +91,7 @@ impl Roster {
         own.check()?;
         let digest = Facts::default().digest();
         let (facts, members) = (Facts::default(), BTreeMap::new());
-        let mut roster = Self { key, own, configured, facts, members, digest };
+        let mut roster = Self { key, own, configured, facts, members, restrictions: BTreeMap::new(), digest };
         roster.sign_own_record(0)?;
         roster.refresh();
         Ok(roster)
@@ -105,6 +107,17 @@ impl Roster {
     #[must_use]
     pub fn members(&self) -> &BTreeMap<NodeId, Details> {
         &self.members
+    }
+
+    /// What a member is restricted to, if it is.
+    pub(crate) fn restriction(&self, node: &NodeId) -> Option<&Restriction> {
+        self.restrictions.get(node)
+    }
+
+    /// Whether a member is a restricted storage-only node. Its details do not show that.
+    #[must_use]
+    pub fn is_restricted_holder(&self, node: &NodeId) -> bool {
+        self.restriction(node).is_some_and(|restriction| !restriction.is_witness)
     }
 
     /// The configured peers.
@@ -136,9 +149,10 @@ impl Roster {
     pub fn removed(&self, node: &NodeId) -> Option<RemovedNode> {
         let by = self.facts.removal(node)?.by;
         let name = self.details(node).map(|details| details.name.clone());
-        let admitted = self.facts.admissions().filter(|it| it.node == *node && it.by != *node);
+        let is_believed = |it: &&Admission| it.by != *node && !self.restrictions.contains_key(&it.by);
+        let admitted = self.facts.admissions().filter(|it| it.node == *node).filter(is_believed);
         let mut given = admitted.map(|it| &it.details).chain(self.configured.get(node));
-        let had_secret = !given.any(|details| is_witness(&details.domain));
+        let had_secret = !self.restrictions.contains_key(node) && !given.any(|it| is_witness(&it.domain));
         Some(RemovedNode { name, by, had_secret })
     }
 
@@ -147,12 +161,18 @@ impl Roster {
         self.facts.removals().filter_map(|removal| Some((removal.node, self.removed(&removal.node)?)))
     }
 
+    /// The nodes that were ever admitted and are not removed. Unlike the members, these outlast this node's removal.
+    pub(crate) fn remaining(&self) -> BTreeMap<NodeId, Details> {
+        let remaining = self.known().into_iter().filter(|node| self.facts.removal(node).is_none());
+        remaining.filter_map(|node| Some((node, self.details(&node)?.clone()))).collect()
+    }
+
     /// Merges facts. Rejects those with an invalid signature, or whose signer was never admitted.
     pub fn merge(&mut self, facts: impl IntoIterator<Item = Fact>) -> Merged {
         let mut merged = Merged::default();
         let mut waiting: Vec<Fact> = Vec::new();
         for fact in facts {
-            if self.facts.is_news(&fact) {
+            if self.facts.is_news(&fact) || self.confirms_removal(&fact) {
                 match validate(&fact) {
                     Ok(()) => waiting.push(fact),
                     Err(error) => merged.refuse(error),
@@ -160,6 +180,7 @@ impl Roster {
             }
         }
         let before = self.members.clone();
+        // The nodes that have removed or restricted another, which may have been their only admitter.
         let mut removers = BTreeSet::new();
         let mut overreaching = Vec::new();
         loop {
@@ -172,23 +193,29 @@ impl Roster {
                 break;
             }
             for fact in now {
-                if restricted.contains_key(&signer(&fact)) && !is_harmless(&fact, &known) {
+                if restricted.contains_key(&signer(&fact)) && !is_harmless(&fact, &known, &restricted) {
                     // The node that it names may yet become known.
                     overreaching.push(fact);
                     continue;
                 }
-                if let Fact::Removal(removal) = &fact {
-                    removers.insert(removal.body.by);
+                let takes_power = match &fact {
+                    Fact::Removal(_) => true,
+                    Fact::Admission(it) => is_restricted(&it.body.details.domain),
+                    Fact::Record(_) => false,
+                };
+                if takes_power && !restricted.contains_key(&signer(&fact)) {
+                    removers.insert(signer(&fact));
                 }
-                match self.check_capacity(&fact) {
-                    Ok(()) => merged.is_news |= self.facts.add(fact),
+                match self.add(fact) {
+                    Ok(is_news) => merged.is_news |= is_news,
                     Err(error) => merged.refuse(error),
                 }
             }
         }
         let known = self.known();
+        let restricted = self.restricted();
         for fact in overreaching {
-            if is_harmless(&fact, &known) && self.check_capacity(&fact).is_ok() {
+            if is_harmless(&fact, &known, &restricted) && self.check_capacity(&fact).is_ok() {
                 merged.is_news |= self.facts.add(fact);
             } else {
                 merged.refuse(RosterError::Restricted);
@@ -202,6 +229,29 @@ impl Roster {
             }
         }
         merged
+    }
+
+    /// Adds a valid fact. Returns whether that has changed anything.
+    fn add(&mut self, fact: Fact) -> Result<bool, RosterError> {
+        self.check_capacity(&fact)?;
+        if let Fact::Removal(removal) = &fact {
+            if self.confirms_removal(&fact) {
+                self.facts.forget_removal(&removal.body.node);
+            }
+        }
+        Ok(self.facts.add(fact))
+    }
+
+    /// Whether an unrestricted member repeats a removal whose signer has been restricted since. The original would be
+    /// refused when the roster is next loaded.
+    fn confirms_removal(&self, fact: &Fact) -> bool {
+        let Fact::Removal(removal) = fact else { return false };
+        let Some(held) = self.facts.removal(&removal.body.node) else { return false };
+        if held.by == removal.body.by {
+            return false;
+        }
+        let restricted = self.restricted();
+        restricted.contains_key(&held.by) && !restricted.contains_key(&removal.body.by)
     }
 
     /// Admits a node. Does nothing if it is already a member.
@@ -252,6 +302,41 @@ impl Roster {
         Ok(())
     }
 
+    /// Permanently restricts a member to these ports. Does nothing if it is restricted already.
+    ///
+    /// # Errors
+    /// Fails if the node is no other member, the ports do not fit a label, or the roster is full.
+    pub(crate) fn restrict(&mut self, node: NodeId, ports: Ports) -> Result<(), RosterError> {
+        self.check_unrestricted()?;
+        let details = self.members.get(&node).filter(|_| node != self.me());
+        let mut details = details.ok_or(RosterError::NoMember { node })?.clone();
+        if self.restrictions.contains_key(&node) {
+            return Ok(());
+        }
+        details.domain = Restriction { is_witness: is_witness(&details.domain), ports }.label();
+        details.check()?;
+        // A part of these facts could cost members their place.
+        let mut changed = self.clone();
+        changed.vouch(node, details)?;
+        changed.vouch_for(self.members.clone())?;
+        // A removal is valid only if it names known nodes, and only the restricted one may have admitted them.
+        let known = closure(BTreeSet::from([self.me()]), &changed.facts, changed.may_admit(), |_| true);
+        for removal in self.facts.removals() {
+            if !known.contains(&removal.node) {
+                if let Some(details) = self.details(&removal.node) {
+                    changed.vouch(removal.node, details.clone())?;
+                }
+            }
+            if removal.by == node {
+                let own = Removal { node: removal.node, by: self.me() };
+                changed.add(Fact::Removal(statement::sign(&self.key, own)?))?;
+            }
+        }
+        changed.refresh();
+        *self = changed;
+        Ok(())
+    }
+
     /// Signs admissions for nodes that are members only through this node's configuration, so that other nodes learn
     /// of them.
     ///
@@ -281,8 +366,11 @@ impl Roster {
         Ok(())
     }
 
-    /// Signs an admission.
-    fn vouch(&mut self, node: NodeId, details: Details) -> Result<(), RosterError> {
+    /// Signs an admission. It repeats the node's restriction, so that nobody can learn of the node without that.
+    fn vouch(&mut self, node: NodeId, mut details: Details) -> Result<(), RosterError> {
+        if let Some(restriction) = self.restrictions.get(&node) {
+            details.domain = restriction.label();
+        }
         let admission = statement::sign(&self.key, Admission { node, by: self.me(), details })?;
         let admission = Fact::Admission(admission);
         self.check_capacity(&admission)?;
@@ -343,12 +431,11 @@ impl Roster {
         closure(roots.iter().copied().filter(is_in).collect(), &self.facts, self.may_admit(), is_in)
     }
 
-    /// The restricted nodes, each with the failure domain that its admission or else the configuration gives it.
-    fn restricted(&self) -> BTreeMap<NodeId, String> {
+    /// The nodes that an admission or the configuration restricts.
+    fn restricted(&self) -> BTreeMap<NodeId, Restriction> {
         let admitted = self.facts.admissions().map(|admission| (&admission.node, &admission.details));
-        let all =
-            self.configured.iter().chain(admitted).filter(|(_, details)| is_restricted(&details.domain));
-        all.map(|(node, details)| (*node, details.domain.clone())).collect()
+        let all = self.configured.iter().chain(admitted);
+        all.filter_map(|(node, details)| Some((*node, Restriction::of_label(&details.domain)?))).collect()
     }
 
     /// Tells whose admissions have an effect on this node.
@@ -359,7 +446,10 @@ impl Roster {
     }
 
     fn check_unrestricted(&self) -> Result<(), RosterError> {
-        if is_restricted(&self.own.domain) { Err(RosterError::Restricted) } else { Ok(()) }
+        if is_restricted(&self.own.domain) || self.restrictions.contains_key(&self.me()) {
+            return Err(RosterError::Restricted);
+        }
+        Ok(())
     }
 
     fn roots(&self) -> BTreeSet<NodeId> {
@@ -370,9 +460,14 @@ impl Roster {
         let members = self.reached(&self.roots());
         self.members =
             members.into_iter().filter_map(|node| Some((node, self.details(&node)?.clone()))).collect();
-        for (node, domain) in self.restricted() {
-            if let Some(details) = self.members.get_mut(&node) {
-                details.domain = domain;
+        self.restrictions = self.restricted();
+        for (node, restriction) in &self.restrictions {
+            let Some(details) = self.members.get_mut(node) else { continue };
+            if restriction.is_witness {
+                details.domain = restriction.label();
+            } else if is_restricted(&details.domain) {
+                // The failure domain is unknown until the node's own record arrives.
+                details.domain.clear();
             }
         }
         self.digest = self.facts.digest();

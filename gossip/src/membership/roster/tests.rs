@@ -9,6 +9,7 @@ use super::statement;
 use super::{Merged, RemovedNode, Roster};
 use crate::error::RosterError;
 use crate::identity::NodeKey;
+use crate::membership::witness::Ports;
 
 fn details(name: &str) -> Details {
     let address = "192.0.2.1:7411".parse().unwrap();
@@ -297,9 +298,12 @@ fn a_public_entry_node_cannot_admit_remove_or_shed_its_restriction() {
 
     let before = all[0].members().clone();
     let victim = all[1].me();
-    all[2].admit(NodeKey::generate().unwrap().node_id(), details("accomplice")).unwrap();
-    all[2].remove(victim).unwrap();
+    assert!(matches!(all[2].remove(victim), Err(RosterError::Restricted)));
     let mut facts: Vec<Fact> = all[2].facts().iter().collect();
+    let accomplice = NodeKey::generate().unwrap().node_id();
+    let admission = Admission { node: accomplice, by: entry, details: details("accomplice") };
+    facts.push(Fact::Admission(statement::sign(&key, admission).unwrap()));
+    facts.push(Fact::Removal(statement::sign(&key, Removal { node: victim, by: entry }).unwrap()));
     let widened = Details { domain: "sustain:witness:22".to_owned(), ..details("rented") };
     for node in [entry, victim] {
         let admission = Admission { node, by: entry, details: widened.clone() };
@@ -314,6 +318,48 @@ fn a_public_entry_node_cannot_admit_remove_or_shed_its_restriction() {
             assert!(roster.merge(facts.clone()).refused >= 4);
             assert_eq!(roster.members(), &before);
             assert_eq!(roster.members()[&entry].domain, granted.domain);
+        }
+    }
+}
+
+/// The roster as the node would load it from its file.
+fn restarted(roster: &Roster) -> Roster {
+    let own = roster.members()[&roster.me()].clone();
+    let mut loaded = Roster::new(roster.key().clone(), own, roster.configured().clone()).unwrap();
+    loaded.merge(roster.facts().iter().collect::<Vec<_>>());
+    loaded
+}
+
+#[test]
+fn what_a_member_has_signed_before_its_restriction_stays_valid() {
+    // The IDs are random, and decide which of two facts is the greater.
+    for _ in 0..16 {
+        let mut all = found(3);
+        for inviter in [0, 3, 3] {
+            let joined = join(&mut all[inviter]);
+            all.push(joined);
+            settle_all(&mut all);
+        }
+        let [founder, holder, kept, dropped] = [2, 3, 4, 5].map(|index| all[index].me());
+        all[3].remove(founder).unwrap();
+        all[3].remove(dropped).unwrap();
+        settle_all(&mut all);
+        let mut unaware = all[3].clone();
+        let members = all[0].members().clone();
+        assert!(members.len() == 4 && members.contains_key(&kept));
+
+        let ports: Ports = ["443".parse().unwrap()].into();
+        all[0].restrict(holder, ports.clone()).unwrap();
+        settle_all(&mut all);
+        unaware.remove(kept).unwrap();
+        for index in [0, 1, 3, 4] {
+            for mut roster in [all[index].clone(), restarted(&all[index])] {
+                assert_eq!(roster.digest(), all[0].digest());
+                roster.merge(unaware.facts().iter().collect::<Vec<_>>());
+                assert_eq!(roster.members(), &members);
+                assert_eq!(roster.restriction(&holder).unwrap().ports, ports);
+                assert!(roster.removed(&founder).is_some() && roster.removed(&dropped).is_some());
+            }
         }
     }
 }

@@ -7,7 +7,7 @@ use sustain_proto::{Fact, NodeId};
 use super::facts::Facts;
 use super::statement;
 use crate::error::RosterError;
-use crate::membership::witness::is_witness;
+use crate::membership::witness::Restriction;
 
 /// The roots and all nodes that they admitted, directly or through nodes that satisfy `passes`. Only the
 /// admissions of signers that satisfy `may_admit` count.
@@ -64,11 +64,20 @@ pub(super) fn validate(fact: &Fact) -> Result<(), RosterError> {
     }?)
 }
 
-/// Whether a restricted member may state this fact: its own record, or an admission that adds no node and no role.
-pub(super) fn is_harmless(fact: &Fact, known: &BTreeSet<NodeId>) -> bool {
+/// Whether a restricted member may state this fact: its own record, or an admission that adds no node and no
+/// restriction.
+pub(super) fn is_harmless(
+    fact: &Fact,
+    known: &BTreeSet<NodeId>,
+    restricted: &BTreeMap<NodeId, Restriction>,
+) -> bool {
     match fact {
         Fact::Record(_) => true,
-        Fact::Admission(it) => known.contains(&it.body.node) && !is_witness(&it.body.details.domain),
+        Fact::Admission(it) => {
+            let stated = Restriction::of_label(&it.body.details.domain);
+            known.contains(&it.body.node)
+                && (stated.is_none() || stated.as_ref() == restricted.get(&it.body.node))
+        }
         Fact::Removal(_) => false,
     }
 }

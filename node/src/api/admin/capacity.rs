@@ -44,8 +44,8 @@ pub(super) async fn hosts(state: Arc<AdminState>) -> Result<Vec<Host>, Failure> 
     Ok(hosts)
 }
 
-/// Lists the nodes that are drained, nearly full or have another time, and this node's unused public ports, each with
-/// what to do.
+/// Lists the nodes that are drained, nearly full or have another time, and this node's unused or refused public ports,
+/// each with what to do.
 pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (node, report) in state.hosting.reports(&state.cluster) {
@@ -73,6 +73,12 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
             what,
             "Add such a forward, or correct `public-entry` in this node's configuration.".to_owned(),
         ));
+    }
+    if let Some(restriction) = state.cluster.restriction(state.cluster.node_id()) {
+        for port in state.current_config().options.public_entry.difference(&restriction.ports) {
+            let what = format!("The other nodes refuse this node's clients on port {port}.");
+            all.push((what, "Remove this node, and invite it with `--public-entry`.".to_owned()));
+        }
     }
     all.sort();
     all

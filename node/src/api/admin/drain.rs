@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{NodeId, ServiceName};
 
 use super::catch_up::wait_for_peers;
+use super::membership::require_secret;
 use super::move_service::find;
 use super::state::AdminState;
 use crate::definitions::{Definition, State};
@@ -44,6 +45,7 @@ pub struct Draining {
 }
 
 pub(super) async fn drain(state: Arc<AdminState>, call: DrainCall) -> Result<Draining, Failure> {
+    require_secret(&state, "drain nodes")?;
     wait_for_peers(&state).await;
     let (id, node) = find(&state, &call.node)?;
     let was_drained = is_drained(&state, id, Question::Report).await?;
@@ -96,6 +98,7 @@ async fn objections_after_race(
 }
 
 pub(super) async fn progress(state: Arc<AdminState>, call: DrainCall) -> Result<Draining, Failure> {
+    require_secret(&state, "drain nodes")?;
     let (id, node) = find(&state, &call.node)?;
     let drained = is_drained(&state, id, Question::Report).await?;
     let all = async { objections(&state, id, drained_or_absent(&state).await?).await };
@@ -104,6 +107,7 @@ pub(super) async fn progress(state: Arc<AdminState>, call: DrainCall) -> Result<
 }
 
 pub(super) async fn undrain(state: Arc<AdminState>, call: DrainCall) -> Result<Draining, Failure> {
+    require_secret(&state, "undrain nodes")?;
     wait_for_peers(&state).await;
     let (id, node) = find(&state, &call.node)?;
     let drained = is_drained(&state, id, Question::SetDrained(false)).await?;
@@ -119,7 +123,7 @@ pub(super) async fn is_drained(
     match state.hosting.clone().ask(state.cluster.clone(), node, question).await {
         Answer::Report(report) => Ok(report.is_drained),
         Answer::Failed(why) => Err(unanswered(state, node, &why)),
-        Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } => {
+        Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } | Answer::Role(_) => {
             Err(unanswered(state, node, "its reply is no report"))
         }
     }
@@ -140,7 +144,7 @@ async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
                 services.extend(report.needs.into_keys());
             }
             Answer::Failed(why) => return Err(unanswered(state, member, &why)),
-            Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } => {}
+            Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } | Answer::Role(_) => {}
         }
     }
     let is_unheard = |it: &Definition| it.state == State::Active && !services.contains(&it.name);
@@ -171,7 +175,7 @@ async fn objections(
                 }
             }
             Answer::Failed(why) => return Err(unanswered(state, member, &why)),
-            Answer::Untrusted | Answer::Report(_) | Answer::Offer { .. } => {}
+            Answer::Untrusted | Answer::Report(_) | Answer::Offer { .. } | Answer::Role(_) => {}
         }
     }
     Ok(gravest)

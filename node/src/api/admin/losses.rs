@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sustain_proto::{Held, SnapshotId};
 
+use super::membership::require_secret;
 use super::move_service::{handle_of, primary_of};
 use super::state::AdminState;
 use super::types::DeclareLostCall;
@@ -19,6 +20,7 @@ use crate::service::Loss;
 const ID_CHARS_MIN: usize = 4;
 
 pub(super) async fn declare(state: Arc<AdminState>, call: DeclareLostCall) -> Result<Loss, Failure> {
+    require_secret(&state, "declare branches lost")?;
     let handle = &handle_of(&state, &call.service)?;
     let (server, name) = primary_of(&state, handle).await?;
     if server != state.cluster.node_id() {

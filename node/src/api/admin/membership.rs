@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_gossip::internal::{self, is_witness};
+use sustain_gossip::internal::{self, Ports, Restriction, is_witness};
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
 use sustain_proto::internal::Capability;
 use sustain_proto::join::Token;
@@ -26,17 +26,47 @@ use crate::failure::Failure;
 use crate::limits;
 use crate::service::ServiceHandle;
 
+/// What the operator should know before a cluster of one node gets its second.
+const TWO_NODES: &str = "with two nodes, the loss of either stops a synchronous service until that node returns, and \
+                         loses nothing; to keep it running, add a witness with `snapctl invite --witness`";
+
+/// Refuses a command that the other nodes would not accept from this one.
+///
+/// A node that was configured by hand can have services' own secret files in place of the cluster's. Its commands pass
+/// unless it is restricted, because its cluster may have no other secret.
+pub(super) fn require_secret(state: &AdminState, action: &str) -> Result<(), Failure> {
+    let config = &state.config;
+    let has_secret =
+        config.secret_file.is_some() || config.services.iter().any(|service| service.secret_file.is_some());
+    let why = if !has_secret {
+        "it has no cluster secret"
+    } else if state.cluster.restriction(state.cluster.node_id()).is_some() {
+        "the other nodes know it as one that has no cluster secret"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(exit::KEY, format!("this node cannot {action}: {why}"))
+        .with_hint("run the command on a node that can run services"))
+}
+
 /// Creates an invitation.
 pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<Warned<Invited>, Failure> {
-    let InviteCall { holder, valid_ms } = call;
-    check_unrestricted(&state)?;
-    if !holder && state.config.secret_file.is_none() {
+    if call.holder {
+        let restriction = Restriction { is_witness: false, ports: Ports::new() };
+        return invite_keyless(&state, restriction, call.valid_ms).await;
+    }
+    require_secret(&state, "admit members")?;
+    if state.config.secret_file.is_none() {
         return Err(Failure::new(exit::USAGE, "this node has no cluster secret to share").with_hint(
             "invite a storage-only node with `--holder`, or invite on a node that has a `secret-file`",
         ));
     }
-    let token = state.cluster.invite(holder, Duration::from_millis(valid_ms)).await;
-    invited(&state, token.map_err(|error| failure(&error))?, call).await
+    let token = state.cluster.invite(false, Duration::from_millis(call.valid_ms)).await;
+    let mut invited = invited(&state, token.map_err(|error| failure(&error))?, call).await?;
+    if state.cluster.peers().is_empty() {
+        invited.warnings.push(TWO_NODES.to_owned());
+    }
+    Ok(invited)
 }
 
 /// Creates an invitation for a witness, which never receives the secret.
@@ -44,58 +74,53 @@ pub(super) async fn invite_witness(
     state: Arc<AdminState>,
     call: InviteCall,
 ) -> Result<Warned<Invited>, Failure> {
-    invite_witness_as(&state, None, call.valid_ms).await
+    invite_keyless(&state, Restriction { is_witness: true, ports: Ports::new() }, call.valid_ms).await
 }
 
-/// Creates an invitation for a witness that may only pass clients to some ports.
+/// Creates an invitation for a witness or a storage-only node that may pass clients to some ports.
 pub(super) async fn invite_entry(
     state: Arc<AdminState>,
     call: InviteEntryCall,
 ) -> Result<Warned<Invited>, Failure> {
-    let domain = internal::entry_domain(&call.ports);
-    if domain.len() > DOMAIN_BYTES_MAX {
-        let excess = domain.len() - DOMAIN_BYTES_MAX;
+    let restriction = Restriction { is_witness: !call.holder, ports: call.ports };
+    let excess = restriction.label().len().saturating_sub(DOMAIN_BYTES_MAX);
+    if excess > 0 {
         return Err(Failure::new(
             exit::USAGE,
             format!("the list of ports is too long by {excess} characters"),
         )
         .with_hint("8 to 12 ports fit; services with a --hostname can share ports 80 and 443"));
     }
-    invite_witness_as(&state, Some(domain), call.valid_ms).await
+    invite_keyless(&state, restriction, call.valid_ms).await
 }
 
-/// Refuses a change of the membership that the other nodes would ignore.
-fn check_unrestricted(state: &AdminState) -> Result<(), Failure> {
-    if state.config.own().is_some_and(|own| internal::is_restricted(&own.domain)) {
-        return Err(Failure::new(exit::USAGE, "a public entry node cannot admit or remove members")
-            .with_hint("run the command on another node"));
-    }
-    Ok(())
-}
-
-async fn invite_witness_as(
+async fn invite_keyless(
     state: &AdminState,
-    entry_domain: Option<String>,
+    restriction: Restriction,
     valid_ms: u64,
 ) -> Result<Warned<Invited>, Failure> {
-    let peer =
-        state.cluster.peers().into_iter().map(|status| status.peer).find(|peer| is_witness(&peer.domain));
-    let witness =
-        if state.config.is_witness() { Some(state.config.name.clone()) } else { peer.map(|it| it.name) };
-    if let Some(name) = witness {
-        return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
-            .with_hint(format!("to replace it, first run `snapctl remove {name}` on another node")));
+    require_secret(state, "admit members")?;
+    if restriction.is_witness {
+        check_new_witness(state)?;
     }
-    let needed = if entry_domain.is_some() { Capability::PublicEntry } else { Capability::Witness };
-    if !capabilities(&state.store).has(needed) {
+    let token = state.cluster.invite_keyless(restriction, Duration::from_millis(valid_ms)).await;
+    invited(state, token.map_err(|error| failure(&error))?, InviteCall { holder: true, valid_ms }).await
+}
+
+fn check_new_witness(state: &AdminState) -> Result<(), Failure> {
+    let mut peers = state.cluster.peers().into_iter().map(|status| status.peer);
+    if let Some(Peer { name, .. }) = peers.find(|peer| is_witness(&peer.domain)) {
+        return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
+            .with_hint(format!("to replace it, first run `snapctl remove {name}`")));
+    }
+    if !capabilities(&state.store).has(Capability::PublicEntry) {
         return Err(Failure::new(
             exit::USAGE,
             "the cluster cannot have this witness while it admits older releases",
         )
         .with_hint("install this release on every node, and run `snapctl upgrade`"));
     }
-    let token = internal::invite_witness(&state.cluster, entry_domain, Duration::from_millis(valid_ms)).await;
-    invited(state, token.map_err(|error| failure(&error))?, InviteCall { holder: true, valid_ms }).await
+    Ok(())
 }
 
 /// Describes a new invitation, with its consequences for the services.
@@ -118,7 +143,7 @@ async fn invited(state: &AdminState, token: Token, call: InviteCall) -> Result<W
 /// may be stolen.
 pub(super) async fn remove(state: Arc<AdminState>, call: RemoveCall) -> Result<Warned<Removed>, Failure> {
     let RemoveCall { node, force, dry_run } = call;
-    check_unrestricted(&state)?;
+    require_secret(&state, "remove members")?;
     let peer = find(&state, &node)?;
     let forecasts = Forecast::all(&state, Some(peer.id));
     let forecasts = if force {
@@ -303,7 +328,7 @@ async fn wait_until_durable(state: &AdminState, handle: &ServiceHandle, primary:
     }
 }
 
-fn failure(error: &MembershipError) -> Failure {
+pub(super) fn failure(error: &MembershipError) -> Failure {
     let exit_code = match error.kind() {
         ErrorKind::NotFound => exit::NOT_FOUND,
         ErrorKind::Refused => exit::USAGE,

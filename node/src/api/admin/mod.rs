@@ -20,6 +20,7 @@ pub(crate) mod drain;
 pub(crate) mod fallback;
 mod forecast;
 mod gather;
+mod keyless;
 pub mod lifecycle;
 mod losses;
 mod membership;

@@ -8,7 +8,7 @@ use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
 
 use super::drain::is_drained;
-use super::membership::is_named;
+use super::membership::{is_named, require_secret};
 use super::state::AdminState;
 use super::types::{MoveCall, Moving};
 use crate::exit;
@@ -40,6 +40,7 @@ pub(super) async fn primary_of(
 
 /// Starts a handover, forwarding the request to the primary if necessary.
 pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Result<Moving, Failure> {
+    require_secret(&state, "move services")?;
     let MoveCall { service, to } = call;
     let (id, to) = find(&state, &to)?;
     let handle = &handle_of(&state, &service)?;

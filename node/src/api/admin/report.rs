@@ -3,6 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
 use sustain_gossip::KeepingStatus;
+use sustain_gossip::internal::Ports;
 use sustain_gossip::internal::is_witness;
 use sustain_proto::{NodeId, ServiceName};
 
@@ -115,6 +116,9 @@ pub struct PeerReport {
     /// Whether the peer was drained when it was last heard of.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
+    /// The ports to which the peer may pass clients, if it is restricted as a node without the cluster's secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub granted_ports: Option<Ports>,
 }
 
 impl NodeReport {

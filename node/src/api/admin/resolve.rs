@@ -9,6 +9,7 @@ use sustain_proto::{Held, PinName, ServiceName, SnapshotId, Term};
 use sustain_store::{ReadError, error_chain};
 use tokio::time::{Instant, sleep};
 
+use super::membership::require_secret;
 use super::move_service::{handle_of, primary_of};
 use super::state::AdminState;
 use crate::blocking::blocking;
@@ -71,6 +72,7 @@ pub struct PinnedBranch {
 }
 
 pub(super) async fn resolve(state: Arc<AdminState>, call: ResolveCall) -> Result<Resolved, Failure> {
+    require_secret(&state, "resolve conflicts")?;
     let ResolveCall { service, keep, force } = call;
     let handle = &handle_of(&state, &service)?;
     let (named, keep) = find(&state, &service, keep).await?;

@@ -262,6 +262,9 @@ pub struct InviteCall {
 pub struct InviteEntryCall {
     /// The host ports to which the node may pass clients.
     pub ports: BTreeSet<NonZeroU16>,
+    /// Whether the node stores snapshots, instead of being the witness.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holder: bool,
     /// How long the invitation is valid.
     pub valid_ms: u64,
 }

@@ -1,7 +1,8 @@
 //! The store format of the cluster.
 //!
 //! Each node's store records its own format. Nodes tell each other theirs whenever they connect, and the lower one
-//! upgrades. One upgraded node therefore upgrades all members, including those that return or join later.
+//! upgrades. One upgraded node therefore upgrades all members, including those that return or join later. A restricted
+//! member only follows.
 
 mod v1;
 
@@ -157,7 +158,8 @@ pub(crate) async fn exchange(
     }
     let mut answers: BTreeMap<_, _> = peers.iter().map(|status| (status.peer.id, Answer::Silent)).collect();
     answers.extend(asking.join_all().await);
-    if answers.values().any(|answer| *answer == Answer::Has(StoreFormat::V2)) {
+    let is_believed = |peer: &NodeId| cluster.restriction(*peer).is_none();
+    if answers.iter().any(|(peer, answer)| *answer == Answer::Has(StoreFormat::V2) && is_believed(peer)) {
         adopt(store, StoreFormat::V2).await;
     }
     answers
