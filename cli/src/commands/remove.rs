@@ -14,9 +14,11 @@ use crate::target::Selection;
 
 /// Remove a node from the cluster permanently
 ///
-/// All nodes refuse the removed node from then on; if it is running, it is notified and stops. Its key can never
-/// rejoin, so the machine must join with a new one. Nodes that it admitted remain members if this node already
-/// knows them; any others are removed with it. Run this command on any other node.
+/// All nodes refuse the removed node from then on; when it learns of that, it stops and erases the secrets that a
+/// remaining member has too. Its key can never rejoin, so the machine must join with a new one. Nodes that it admitted
+/// remain members if this node already knows them; any others are removed with it. Run this command on any other node
+/// that has the cluster's secret. If the removed node had that secret too, `snapctl status --check` fails until the
+/// keys that it knew are changed.
 ///
 /// The node first hands its services over. The command refuses a removal that would stop a service, and warns if a
 /// service could not survive another failure afterwards.

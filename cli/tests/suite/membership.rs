@@ -1,6 +1,10 @@
 //! Nodes that join, change their address or are removed while the cluster runs.
 
+mod erasure;
+mod keyless;
+
 use std::fs;
+use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
@@ -128,6 +132,7 @@ fn a_removed_node_stops_and_is_refused_permanently() {
     wait_until_healthy(&cluster, &[0, 1, 2, 3]);
     let configs: Vec<String> = (0..4).map(|node| cluster.config(node).to_str().unwrap().to_owned()).collect();
     let config = |node: usize| configs[node].clone();
+    let secret = |node: usize| Path::new(&configs[node]).with_file_name("cluster.secret");
     let asks = run(&["remove", "node-4", "--config", &config(0)]);
     assert!(stderr(&asks).contains("hint: use `--yes`"), "{}", stderr(&asks));
     let itself = run(&["remove", "node-1", "--yes", "--config", &config(0)]);
@@ -154,6 +159,7 @@ fn a_removed_node_stops_and_is_refused_permanently() {
     (0..3).for_each(|node| cluster.spawn(node));
     let roster = cluster.config(3).with_file_name("node.roster");
     fs::remove_file(&roster).unwrap();
+    fs::copy(secret(0), secret(3)).unwrap();
     cluster.spawn(3);
     let mut process = cluster.nodes[3].take().unwrap();
     let ended = cluster.wait("the node to exit", || process.try_wait().unwrap());
@@ -162,6 +168,7 @@ fn a_removed_node_stops_and_is_refused_permanently() {
     assert!((0..3).any(|node| cluster.log(node).contains("refused a connection from a removed node")));
     // A corrupt roster is an error.
     fs::write(&roster, b"SURf").unwrap();
+    fs::copy(secret(0), secret(3)).unwrap();
     let damaged = run(&["node", "--config", cluster.config(3).to_str().unwrap()]);
     assert_eq!(damaged.status.code(), Some(13), "{}", stderr(&damaged));
     assert!(stderr(&damaged).contains("hint: move that file away"), "{}", stderr(&damaged));
@@ -239,7 +246,7 @@ fn join_lists_the_services_and_how_to_run_them() {
         assert!(output.status.success(), "{}", stderr(&output));
         (dir.join("config.toml"), address, String::from_utf8(output.stdout).unwrap())
     };
-    let services = |config: &std::path::Path| -> Value {
+    let services = |config: &Path| -> Value {
         let output = run(&["--json", "service", "ls", "--config", config.to_str().unwrap()]);
         serde_json::from_slice(&output.stdout).unwrap()
     };
@@ -328,4 +335,15 @@ fn an_address_that_cannot_work_is_refused_before_the_token_is_used() {
         assert!(output.status.code() == Some(2) && stderr(&output).contains(cause), "{}", stderr(&output));
         assert!(!node.exists());
     }
+}
+
+#[test]
+fn the_invitation_of_a_second_pc_names_the_witness() {
+    let mut cluster = Cluster::start(1, &[]);
+    let warnings =
+        |cluster: &Cluster| cluster.wait("a token", || cluster.at(0, &["invite"]))["warnings"].to_string();
+    let first = warnings(&cluster);
+    assert!(first.contains("loses nothing") && first.contains("invite --witness"), "{first}");
+    cluster.join_node(0, &[]);
+    assert!(!warnings(&cluster).contains("witness"));
 }

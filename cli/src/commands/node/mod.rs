@@ -1,12 +1,14 @@
 //! `snapctl node`: the daemon.
 
+mod erasure;
+
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
 use sd_notify::NotifyState;
-use sustain_node::config::{self, NodeSettings};
+use sustain_node::config::{self, NodeConfig, NodeSettings};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::{Daemon, DaemonError};
@@ -51,11 +53,13 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();
-        let nodes = config.nodes.clone();
-        let daemon = Daemon::start_with(config, Arc::new(QemuDriver::default()))
-            .await
-            .map_err(|error| failure(&error))?;
-        if let Some(warning) = nodes.iter().find_map(|node| crate::families::warning(daemon.address(), node.address)) {
+        let daemon = match Daemon::start_with(config.clone(), Arc::new(QemuDriver::default())).await {
+            Ok(daemon) => daemon,
+            // A node that has erased its secrets fails before it reads of its removal.
+            Err(error) => return Err(erasure::run(&config).await.map_or_else(|| failure(&error), removed)),
+        };
+        let mismatch = |node: &NodeConfig| crate::families::warning(daemon.address(), node.address);
+        if let Some(warning) = config.nodes.iter().find_map(mismatch) {
             tracing::warn!("{warning}");
         }
         let announce = async {
@@ -80,7 +84,8 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
         if let Some(by) = removed_by {
             tracing::error!(by, "this node was removed from the cluster; stopping");
             daemon.stop().await;
-            return Err(removed(format!("this node was removed from the cluster by {by}")));
+            let erased = erasure::run(&config).await;
+            return Err(removed(erased.unwrap_or_else(|| format!("this node was removed from the cluster by {by}"))));
         }
         tracing::info!("stopping");
         let second_signal = async {
