@@ -199,13 +199,14 @@ impl Handler for NodeHandler {
         })
     }
 
-    fn call(&self, _from: NodeId, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+    fn call(&self, from: NodeId, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         match call {
             Call::StoreFormat(theirs) => Box::pin(format::answer(self.store.clone(), theirs)),
             Call::LogFormat(theirs) => Box::pin(capabilities::answer_log_format(self.store.clone(), theirs)),
             Call::Capabilities(theirs) => Box::pin(capabilities::answer(self.store.clone(), theirs)),
             Call::CpuModel { .. } if self.secret_file.is_none() => Box::pin(ready(Reply::NoService)),
             Call::CpuModel { is_emulated } => Box::pin(common_cpu::answer(service, is_emulated)),
+            Call::Leaving => Box::pin(super::leaving::answer(self.services.clone(), from)),
             Call::Hosting(question) => Box::pin(self.hosting.clone().reply(question)),
             call => match self.services.handle(&service) {
                 Some(service) => Box::pin(async move { service.call(call).await }),
