@@ -134,6 +134,23 @@ fn a_service_gets_its_own_secret_on_all_nodes_and_a_missing_one_is_reported() {
     assert_eq!(text.lines().filter(|line| line.starts_with("secret ")).count(), 2);
 }
 
+/// An installed node has its configuration in /etc, which a guest's QEMU may be allowed to read.
+#[test]
+fn a_new_secret_file_is_beside_the_nodes_key() {
+    let bench = Bench::new();
+    let cluster = planned(&example(&bench));
+    let config = cluster.config(0);
+    let text = fs::read_to_string(&config).unwrap();
+    let kept: Vec<&str> = text.lines().filter(|line| !line.starts_with("key-file")).collect();
+    fs::copy(config.with_file_name("node.key"), bench.path("node.key")).unwrap();
+    fs::write(&config, format!("key-file = {:?}\n{}", bench.path("node.key"), kept.join("\n"))).unwrap();
+    let changed = cluster.try_at(0, &["key", "change", "counter"]).unwrap();
+    assert_eq!(changed["files"], serde_json::json!([bench.path("counter.secret")]));
+    let exported =
+        cluster.try_at(0, &["key", "export", "counter", "--to", bench.path("copy").to_str().unwrap()]);
+    assert_eq!(exported.unwrap()["keys"].as_array().unwrap().last(), Some(&changed["key"]));
+}
+
 /// The node has the highest remaining priority, but could not decrypt the snapshot if it took over.
 #[test]
 fn a_node_without_the_key_stores_and_serves_and_is_not_elected() {

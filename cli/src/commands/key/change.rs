@@ -1,6 +1,6 @@
 //! `snapctl key change`: rotates a key at the next rebase.
 
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -129,7 +129,7 @@ struct SecretFile {
 
 fn in_files(args: &ChangeArgs, configs: &[(PathBuf, Config)], output: &Output) -> Result<u8, Failure> {
     let service = args.service.as_ref();
-    let files = configs.iter().map(|(path, config)| file_of(path, config, service));
+    let files = configs.iter().map(|(_, config)| file_of(config, service));
     let files: Vec<SecretFile> = files.collect::<Result<_, _>>()?;
     if files.iter().any(|file| file.before != files[0].before) {
         return Err(Failure::new(exit::KEY, "these nodes do not have the same secrets")
@@ -157,22 +157,19 @@ fn in_files(args: &ChangeArgs, configs: &[(PathBuf, Config)], output: &Output) -
     Ok(exit::SUCCESS)
 }
 
-fn file_of(path: &Path, config: &Config, service: Option<&ServiceName>) -> Result<SecretFile, Failure> {
+fn file_of(config: &Config, service: Option<&ServiceName>) -> Result<SecretFile, Failure> {
     match (secret_file(config, service)?, service) {
         (Some(path), _) => {
             let before = load_secrets(&path).map_err(|error| secret_failure(&error))?;
             Ok(SecretFile { path, before: Some(before) })
         }
         (None, Some(service)) => {
-            Ok(SecretFile { path: path.with_file_name(secret_file_name(service)), before: None })
+            // A guest's QEMU may be allowed to read the configuration's directory.
+            Ok(SecretFile { path: config.key_file.with_file_name(format!("{service}.secret")), before: None })
         }
         (None, None) => Err(Failure::new(exit::KEY, format!("{} has no `secret-file`", config.name))
             .with_hint("run the command on a node that has the secret, or name a service")),
     }
-}
-
-fn secret_file_name(service: &ServiceName) -> String {
-    format!("{service}.secret")
 }
 
 /// Writes the secret file first: a node whose configuration names a missing file stores the service but cannot run
@@ -186,13 +183,14 @@ fn create_service_secret(
     save_secrets(file, secrets).map_err(|error| secret_failure(&error))?;
     // The daemon may run as another user than this command. It can read its own key.
     if let (Ok(key), true) = (node.key_file.metadata(), rustix::process::geteuid().is_root()) {
-        let given = chown(file, Some(key.uid()), Some(key.gid()));
+        let given = lchown(file, Some(key.uid()), Some(key.gid()));
         given.map_err(|error| {
             Failure::new(exit::FAILURE, format!("cannot change the owner of {}: {error}", file.display()))
         })?;
     }
     let text = read_config(config)?;
-    let text = give_secret(&text, config, service, &secret_file_name(service));
+    let named = config.parent().and_then(|directory| file.strip_prefix(directory).ok()).unwrap_or(file);
+    let text = give_secret(&text, config, service, &named.to_string_lossy());
     let text = text.map_err(|error| edit_failure(&error))?;
     save(config, &text).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))
 }
@@ -207,15 +205,16 @@ fn describe(service: Option<&ServiceName>, secrets: &Secrets, files: &[SecretFil
         text.push_str(&format!("{} has a new secret, {}\n", file.path.display(), secrets.newest().id()));
     }
     if let (Some(service), true) = (service, files.iter().any(|file| file.before.is_none())) {
-        let name = secret_file_name(service);
-        text.push_str(&format!("each node's configuration needs `secret-file = \"{name}\"` for {service}\n"));
+        text.push_str(&format!(
+            "each node's configuration must name its copy as the `secret-file` of {service}\n"
+        ));
     }
     text.push_str(
         "1. copy the file, mode 0600, to every node that may run the service, before restarting any\n\
-         2. restart the nodes one at a time; the next rebase encrypts the configured services with the new key\n\
-         3. wait until `snapctl key list` on each node shows that the old key is unused\n\
-         4. remove the old key with `snapctl key forget`, and back up the new one with `snapctl key export`\n\
-         earlier recovery files lack this secret: export a new one with `snapctl key export --recovery`",
+         2. export a new recovery file with `snapctl key export --recovery`; earlier ones lack this secret\n\
+         3. restart the nodes one at a time; the next rebase encrypts the configured services with the new key\n\
+         4. wait until `snapctl key list` on each node shows that the old key is unused\n\
+         5. remove the old key with `snapctl key forget`",
     );
     if service.is_none() {
         text.push_str(&format!("\n{CREATED_KEYS}"));
