@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::OFlags;
+use rustix::fs::{Advice, OFlags, fadvise};
 
 use crate::layout::{Listed, is_own_name};
 use crate::limits;
@@ -52,6 +52,10 @@ impl Folder {
         };
         if !file.metadata()?.is_file() {
             return Ok(None);
+        }
+        if range.start == 0 {
+            // A verification must read the disk, and not what this machine remembers of it.
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
         }
         let mut contents = Vec::new();
         file.seek(SeekFrom::Start(range.start))?;

@@ -3,6 +3,7 @@
 //! `docs/design/archive.md` describes the layout, and the order of operations that keeps every snapshot complete.
 
 mod bucket;
+mod condition;
 mod error;
 mod fetch;
 mod folder;
@@ -24,6 +25,7 @@ mod prune;
 mod record;
 mod remote;
 mod schedule;
+mod scrub;
 mod series;
 mod server;
 mod socket;
@@ -36,6 +38,7 @@ mod verify;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::bucket::{Bucket, Options, is_archive_folder};
+    pub use crate::condition::Condition;
     pub use crate::error::ArchiveError;
     pub use crate::fetch::{Fetch, check_key, fetch_definitions};
     pub use crate::history::{Histories, History, Namesake};
@@ -46,9 +49,9 @@ pub mod internal {
     pub use crate::prune::Prune;
     pub use crate::remote::attach;
     pub use crate::schedule::{ArchivedService, Now, Record, Rival, Schedule};
-    pub use crate::series::{Archived, Series, all_series, read_histories};
+    pub use crate::series::{Archived, Series, all_series, read_condition, read_histories};
     pub use crate::standing::{Lead, Members, Standing};
     pub use crate::survey::{Precedent, Survey};
     pub use crate::upload::{Unpruned, Upload, Uploaded, mark_deleted};
-    pub use crate::verify::{Verified, verify};
+    pub use crate::verify::{Verified, verify, verify_snapshot};
 }

@@ -58,3 +58,18 @@ pub(crate) const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// The characters of one field of that document that are shown.
 pub(crate) const ERROR_FIELD_CHARACTERS_MAX: usize = 300;
+
+/// The time in which the uploads read a whole series back, if the rate below allows it.
+pub(crate) const SCRUB_PERIOD_MS: u64 = 30 * 24 * 3_600_000;
+
+/// The bytes per second that a series is read back with on average: about 5 % of a link with 20 Mbit/s.
+pub(crate) const SCRUB_RATE_BYTES_MAX: u64 = 128 << 10;
+
+/// The bytes that an upload reads back at least.
+pub(crate) const SCRUB_BYTES_MIN: u64 = 1 << 20;
+
+/// The time without uploads for which the next one makes up by reading more.
+pub(crate) const SCRUB_BACKLOG_MS_MAX: u64 = 24 * 3_600_000;
+
+/// The damaged objects that a series records. Later shares find the others again.
+pub(crate) const DAMAGED_MAX: usize = 10_000;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use sustain_proto::{Held, NodeId, SnapshotId};
+use sustain_store::NoProgress;
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
@@ -12,10 +13,15 @@ use crate::lease::Lease;
 use crate::limits;
 use crate::plan::{self, Taken};
 use crate::policy::{Keep, Policies};
-use crate::series::{Archived, Series, remove_records, write_histories};
+use crate::series::{Archived, Needs, Series, remove_records, write_histories};
+use crate::verify::verify_snapshot;
 
-/// Returns the snapshots of a history that a retention does not keep. The head of every history stays.
+/// Returns the snapshots of a history that a retention does not keep. The head of every history stays, and nothing
+/// expires in a history whose head is lost.
 pub(crate) fn expired(series: &Series<'_>, history: &History, keep: Keep) -> BTreeSet<SnapshotId> {
+    if !series.manifests.contains_key(&history.head.latest) {
+        return BTreeSet::new();
+    }
     let own = taken(series, history);
     let mut kept = plan::retained(keep.retention(), &own);
     kept.extend(series.histories.all().iter().map(|history| history.head.latest));
@@ -43,40 +49,54 @@ pub(crate) struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    /// Removes snapshots, and then all that is unused. No pack is removed while the needs of a snapshot are unknown.
+    /// Removes snapshots, and then all that is unused. Fails, before any deletion, unless all others are complete.
     pub(crate) fn run(
         &self,
         series: &mut Series<'_>,
         ids: &BTreeSet<SnapshotId>,
+    ) -> Result<(), ArchiveError> {
+        let needed = needs_without(series, ids)?;
+        if !ids.is_empty() {
+            series.check_complete(&needed)?;
+        }
+        self.remove(series, ids, Some(&needed))
+    }
+
+    /// Like [`Self::run`], except that damaged snapshots may go although others are damaged too. Otherwise, each of
+    /// two would keep the other from being removed.
+    fn give_up(&self, series: &mut Series<'_>, ids: &BTreeSet<SnapshotId>) -> Result<(), ArchiveError> {
+        match self.run(series, ids) {
+            Err(ArchiveError::Damaged { .. }) if ids.is_empty() || has_damage(series, ids)? => {}
+            outcome => return outcome,
+        }
+        let needed = match needs_without(series, ids) {
+            Err(ArchiveError::Damaged { .. }) => None,
+            outcome => Some(outcome?),
+        };
+        self.remove(series, ids, needed.as_ref())
+    }
+
+    /// Removes snapshots with their pins. Packs and bases go only if it is known what the others need.
+    fn remove(
+        &self,
+        series: &mut Series<'_>,
+        ids: &BTreeSet<SnapshotId>,
+        needed: Option<&Needs>,
     ) -> Result<(), ArchiveError> {
         let manifests: Vec<Object> = ids.iter().copied().map(Object::Manifest).collect();
         self.delete(series, &manifests)?;
 
         let remaining = series.listed_snapshots();
         series.manifests.retain(|id, _| remaining.contains(id));
-        let mut needed = BTreeSet::new();
-        for id in &remaining {
-            series.add_needs(*id, &mut needed)?;
-        }
-        let is_unused = |object: &&Object| match object.owner() {
-            Some(snapshot) => !remaining.contains(&snapshot),
-            None => !needed.contains(object) && !self.spared.contains(object),
+        let is_unused = |object: &&Object| match (object.owner(), needed) {
+            (Some(snapshot), Some(_)) => !remaining.contains(&snapshot),
+            (Some(snapshot), None) => ids.contains(&snapshot),
+            (None, Some(needed)) => !needed.contains_key(*object) && !self.spared.contains(object),
+            (None, None) => false,
         };
         let unused: Vec<Object> = series.objects.keys().filter(is_unused).cloned().collect();
         self.delete(series, &unused)?;
         series.bucket.delete(&series.leftovers)
-    }
-
-    /// Removes a snapshot and its pins. Its packs stay while damage hides what another snapshot needs.
-    fn remove_one(&self, series: &mut Series<'_>, id: SnapshotId) -> Result<(), ArchiveError> {
-        match self.run(series, &[id].into()) {
-            Err(ArchiveError::Damaged { .. }) => {
-                let own: Vec<Object> =
-                    series.objects.keys().filter(|it| it.owner() == Some(id)).cloned().collect();
-                self.delete(series, &own)
-            }
-            outcome => outcome,
-        }
     }
 
     fn delete(&self, series: &mut Series<'_>, objects: &[Object]) -> Result<(), ArchiveError> {
@@ -90,6 +110,24 @@ impl Sweep<'_> {
         }
         Ok(())
     }
+}
+
+/// Lists the objects that a series needs after the removal of these snapshots.
+fn needs_without(series: &Series<'_>, ids: &BTreeSet<SnapshotId>) -> Result<Needs, ArchiveError> {
+    let mut kept = &series.listed_snapshots() - ids;
+    kept.extend(series.latest());
+    series.needs_of(&kept)
+}
+
+/// Whether one of these snapshots cannot be read back.
+fn has_damage(series: &Series<'_>, ids: &BTreeSet<SnapshotId>) -> Result<bool, ArchiveError> {
+    for id in ids {
+        match verify_snapshot(series, *id, &NoProgress) {
+            Err(ArchiveError::Damaged { .. }) => return Ok(true),
+            outcome => outcome?,
+        }
+    }
+    Ok(false)
 }
 
 /// An operator's prune, which needs no node.
@@ -132,7 +170,8 @@ impl Prune {
     /// lease, and must be the ID of no node.
     ///
     /// # Errors
-    /// If a node is writing, the archive is unavailable, or the key may not delete.
+    /// If a snapshot that would stay is incomplete, a node is writing, the archive is unavailable, or the key may not
+    /// delete.
     pub fn run(
         self,
         bucket: &Bucket,
@@ -148,18 +187,22 @@ impl Prune {
             removed.retain(|it| confirmed.iter().any(|other| other.snapshot == it.snapshot));
             let spared = std::mem::take(&mut series.recent_packs);
             let sweep = Sweep { spared: &spared, check: &|| lease.renew() };
+            let ids = removed.iter().map(|it| it.snapshot).collect();
             match self {
-                Self::Expired | Self::Forget(_) => {
-                    sweep.run(&mut series, &removed.iter().map(|it| it.snapshot).collect())?
-                }
+                Self::Expired => sweep.run(&mut series, &ids)?,
+                Self::Forget(_) => sweep.give_up(&mut series, &ids)?,
                 Self::Snapshot(id) if series.is_a_head(id) => return Err(ArchiveError::Busy),
-                Self::Snapshot(id) => sweep.remove_one(&mut series, id)?,
+                Self::Snapshot(id) => sweep.give_up(&mut series, &[id].into())?,
                 // A cluster has taken the series up again.
                 Self::Deleted if !series.is_deleted() => return Err(ArchiveError::Busy),
                 Self::Deleted | Self::Replaced if removed.len() < selected => return Err(ArchiveError::Busy),
                 Self::Deleted | Self::Replaced => {
                     let ids = series.listed_snapshots();
-                    Sweep { spared: &BTreeSet::new(), ..sweep }.run(&mut series, &ids)?;
+                    Sweep { spared: &BTreeSet::new(), ..sweep }.remove(
+                        &mut series,
+                        &ids,
+                        Some(&Needs::new()),
+                    )?;
                     remove_records(bucket, name)?;
                 }
             }

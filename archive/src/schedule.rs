@@ -81,6 +81,9 @@ pub struct Record {
     pub failing: Option<(u64, String)>,
     /// Whether the last verification on this node has found damage.
     pub is_damaged: bool,
+    /// Whether the archive records damage that an upload has found and could not repair.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_recorded_damage: bool,
     rival: Option<Rival>,
     /// Why this node's last upload has left expired snapshots in the archive.
     pub unpruned: Option<Unpruned>,
@@ -106,6 +109,7 @@ impl Record {
             term: None,
             failing: None,
             is_damaged: false,
+            has_recorded_damage: false,
             rival: None,
             unpruned: None,
             learnt: None,
@@ -180,12 +184,13 @@ impl Record {
         let age_ms = self.current_ms.map(|current_ms| now.wall_ms.saturating_sub(current_ms).max(least_ms));
         let is_old =
             is_long_ago(self.current_ms.unwrap_or(self.expected_ms)) || age_ms > Some(schedule.stale_ms);
+        let is_damaged = self.is_damaged || self.has_recorded_damage;
         ArchivedService {
             service: service.clone(),
             latest: self.latest,
             age_ms,
-            is_damaged: self.is_damaged,
-            is_stale: self.is_damaged || keeps_failing || is_old || self.rival.is_some_and(|it| it.is_owner),
+            is_damaged,
+            is_stale: is_damaged || keeps_failing || is_old || self.rival.is_some_and(|it| it.is_owner),
             error: self.failing.as_ref().map(|(_, error)| error.clone()),
             rival: self.rival,
             unpruned: self.unpruned,
@@ -222,7 +227,7 @@ pub struct ArchivedService {
     /// Whether that time, or the time for which attempts have failed, exceeds the limit, or the archive is damaged, or
     /// another cluster owns it.
     pub is_stale: bool,
-    /// Whether the last verification on this node has found damage.
+    /// Whether an upload, or the last verification on this node, has found damage that remains.
     pub is_damaged: bool,
     /// Why this node's last attempt failed.
     pub error: Option<String>,
@@ -305,6 +310,7 @@ mod tests {
             term: Some(Term { counter: 3, node: node(0x11), nonce: 300 }),
             failing: Some((7, "full".to_owned())),
             is_damaged: true,
+            has_recorded_damage: false,
             rival: Some(Rival { node: node(2), is_owner: true }),
             unpruned: Some(unpruned),
             learnt: None,

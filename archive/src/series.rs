@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{Held, NodeId, PackPage, PackRef, PinName, ServiceName, SnapshotId, VersionedManifest};
 
 use crate::bucket::Bucket;
+use crate::condition::Condition;
 use crate::error::ArchiveError;
 use crate::history::Histories;
 use crate::layout::{Object, PARTIAL_SUFFIX, SeriesName, Summary};
@@ -17,6 +18,11 @@ use crate::{limits, record};
 const SUMMARY: &str = "summary.json";
 
 const HISTORIES: &str = "histories";
+
+const CONDITION: &str = "condition";
+
+/// The objects that some snapshots need, with the sizes of the packs.
+pub(crate) type Needs = BTreeMap<Object, Option<u64>>;
 
 /// The fault of an object that matches its hash and cannot be decoded.
 const UNKNOWN_FORMAT: &str = "has a format that this version cannot read";
@@ -47,6 +53,29 @@ fn read_records(
     let recorded: Option<Histories> =
         unless_damaged(record::read(bucket, &format!("{series}/{HISTORIES}")), damaged)?;
     Ok(recorded.unwrap_or_default().with_summary(summary))
+}
+
+/// Reads the condition of a series. A damaged record counts as absent, so that the next upload replaces it.
+///
+/// # Errors
+/// If the archive is unavailable.
+pub fn read_condition(bucket: &Bucket, series: &SeriesName) -> Result<Condition, ArchiveError> {
+    condition_of(bucket, series, &mut Vec::new())
+}
+
+fn condition_of(
+    bucket: &Bucket,
+    series: &SeriesName,
+    damaged: &mut Vec<String>,
+) -> Result<Condition, ArchiveError> {
+    Ok(unless_damaged(record::read(bucket, &format!("{series}/{CONDITION}")), damaged)?.unwrap_or_default())
+}
+
+/// Replaces the condition of a series. The caller holds the lease.
+pub(crate) fn write_condition(series: &Series<'_>) -> Result<(), ArchiveError> {
+    let damaged = series.condition.damaged.iter().take(limits::DAMAGED_MAX).cloned().collect();
+    let condition = Condition { damaged, ..series.condition.clone() };
+    record::write(series.bucket, &format!("{}/{CONDITION}", series.name), &condition)
 }
 
 fn unless_damaged<T>(
@@ -84,9 +113,9 @@ pub(crate) fn write_histories(
     bucket.put(&format!("{series}/{SUMMARY}"), summary.into())
 }
 
-/// Removes the histories and the summary of a series that has no snapshot left. The caller holds the lease.
+/// Removes the records of a series that has no snapshot left. The caller holds the lease.
 pub(crate) fn remove_records(bucket: &Bucket, series: &SeriesName) -> Result<(), ArchiveError> {
-    bucket.delete(&[format!("{series}/{SUMMARY}")])?;
+    bucket.delete(&[format!("{series}/{CONDITION}"), format!("{series}/{SUMMARY}")])?;
     bucket.delete(&[format!("{series}/{HISTORIES}")])
 }
 
@@ -114,6 +143,10 @@ pub struct Series<'a> {
     pub name: SeriesName,
     /// The clusters that have written to it.
     pub histories: Histories,
+    /// What its uploads have found out.
+    pub condition: Condition,
+    /// When an object other than a lease was last written, by the storage's clock.
+    pub written_ms: u64,
     /// The full names of its records that are damaged.
     pub damaged_records: Vec<String>,
     /// The size of each object.
@@ -139,6 +172,8 @@ impl<'a> Series<'a> {
             bucket,
             name: name.clone(),
             histories: read_records(bucket, name, &mut damaged_records)?,
+            condition: condition_of(bucket, name, &mut damaged_records)?,
+            written_ms: 0,
             damaged_records,
             objects: BTreeMap::new(),
             recent_packs: BTreeSet::new(),
@@ -146,33 +181,48 @@ impl<'a> Series<'a> {
             manifests: BTreeMap::new(),
             bad_packs: Mutex::default(),
         };
-        let listing = bucket.list(&name.to_string())?;
+        series.list()?;
+        Ok(series)
+    }
+
+    /// Replaces what is known of the objects with the storage's listing, and reads the new manifests.
+    pub(crate) fn list(&mut self) -> Result<(), ArchiveError> {
+        let listing = self.bucket.list(&self.name.to_string())?;
         let manifests = listing.iter().filter(|listed| listed.name.ends_with(".manifest"));
         let complete_ms = manifests.map(|listed| listed.modified_ms).max();
+        self.objects.clear();
+        self.recent_packs.clear();
+        self.leftovers.clear();
+        self.bad_packs.get_mut().clear();
         for listed in listing {
             let (_, within) = listed.name.split_once('/').unwrap_or_default();
+            if !within.starts_with("leases/") {
+                self.written_ms = self.written_ms.max(listed.modified_ms);
+            }
             match Object::parse(within) {
-                Some(Object::Pin { .. }) if listed.bytes > 0 => series.leftovers.push(listed.name),
+                Some(Object::Pin { .. }) if listed.bytes > 0 => self.leftovers.push(listed.name),
                 Some(object) => {
                     if matches!(object, Object::Pack(_)) && Some(listed.modified_ms) > complete_ms {
-                        series.recent_packs.insert(object.clone());
+                        self.recent_packs.insert(object.clone());
                     }
-                    series.objects.insert(object, listed.bytes);
+                    self.objects.insert(object, listed.bytes);
                 }
                 None if within.strip_suffix(PARTIAL_SUFFIX).and_then(Object::parse).is_some() => {
-                    series.leftovers.push(listed.name);
+                    self.leftovers.push(listed.name);
                 }
                 None => {}
             }
         }
-        for id in series.listed_snapshots() {
-            let manifest = match series.manifest(&Object::Manifest(id)) {
+        let listed = self.listed_snapshots();
+        self.manifests.retain(|id, _| listed.contains(id));
+        for id in self.unreadable_snapshots() {
+            let manifest = match self.manifest(&Object::Manifest(id)) {
                 Err(ArchiveError::Damaged { .. }) => continue,
                 outcome => outcome?,
             };
-            series.manifests.insert(id, manifest);
+            self.manifests.insert(id, manifest);
         }
-        Ok(series)
+        Ok(())
     }
 
     /// Describes the snapshots whose manifests are intact, oldest first.
@@ -220,10 +270,10 @@ impl<'a> Series<'a> {
         self.head().is_some() && self.histories.all().iter().all(|history| history.head.is_deleted)
     }
 
-    /// Whether the latest snapshot has intact manifests, and the listing has all its packs.
+    /// Whether the latest snapshot has intact manifests, and the listing has all its objects.
     #[must_use]
     pub fn seems_recoverable(&self) -> bool {
-        let check = |id| self.check_listed(&self.packs_of(id)?);
+        let check = |id| self.check_complete(&self.needs_of(&[id].into())?);
         self.damaged_records.is_empty() && self.latest().is_some_and(|id| check(id).is_ok())
     }
 
@@ -328,15 +378,34 @@ impl<'a> Series<'a> {
     pub(crate) fn check_listed(&self, packs: &[PackRef]) -> Result<(), ArchiveError> {
         for pack in packs {
             let object = Object::Pack(pack.id);
-            let fault = match self.objects.get(&object) {
-                None => "is missing",
-                Some(bytes) if *bytes != pack.bytes => "has the wrong size",
-                Some(_) if self.bad_packs.lock().contains(&object) => "is damaged",
-                Some(_) => continue,
-            };
-            return Err(self.damaged(&object, fault));
+            self.check_listing(&object, Some(pack.bytes))?;
+            if self.bad_packs.lock().contains(&object) {
+                return Err(self.damaged(&object, "is damaged"));
+            }
         }
         Ok(())
+    }
+
+    /// Fails, without a download, if the listing or the recorded condition shows that one of these objects is damaged.
+    pub(crate) fn check_complete(&self, needed: &Needs) -> Result<(), ArchiveError> {
+        for (object, bytes) in needed {
+            self.check_listing(object, *bytes)?;
+            if self.condition.damaged.contains(&self.name.path(object)) {
+                return Err(self.damaged(object, "is damaged"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the listing has an object, with its size if that is known.
+    pub(crate) fn check_listing(&self, object: &Object, bytes: Option<u64>) -> Result<(), ArchiveError> {
+        match (self.objects.get(object), bytes) {
+            (None, _) => Err(self.damaged(object, "is missing")),
+            (Some(listed), Some(bytes)) if *listed != bytes => {
+                Err(self.damaged(object, "has the wrong size"))
+            }
+            (Some(_), _) => Ok(()),
+        }
     }
 
     /// Reads the manifest of a snapshot, and that of its base.
@@ -378,36 +447,40 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Adds the base and the packs of a snapshot to `needed`. A base or a page that is in it already is not read again.
-    pub(crate) fn add_needs(
-        &self,
-        id: SnapshotId,
-        needed: &mut BTreeSet<Object>,
-    ) -> Result<(), ArchiveError> {
+    /// Lists the objects that these snapshots need.
+    pub(crate) fn needs_of(&self, ids: &BTreeSet<SnapshotId>) -> Result<Needs, ArchiveError> {
+        let mut needed = Needs::new();
+        for id in ids {
+            self.add_needs(*id, &mut needed)?;
+        }
+        Ok(needed)
+    }
+
+    /// Adds the definitions, the base and the packs of a snapshot to `needed`. A base or a page that is in it already
+    /// is not read again.
+    pub(crate) fn add_needs(&self, id: SnapshotId, needed: &mut Needs) -> Result<(), ArchiveError> {
+        needed.extend(self.definitions_of(id).into_iter().map(|object| (object, None)));
         let manifest = match self.manifests.get(&id) {
             Some(manifest) => manifest,
             None => &self.manifest(&Object::Manifest(id))?,
         };
         if let Some(base) = manifest.base().map(Object::Base) {
-            if !needed.contains(&base) {
+            if !needed.contains_key(&base) {
                 self.add_packs(&self.manifest(&base)?, needed)?;
-                needed.insert(base);
+                needed.insert(base, None);
             }
         }
         self.add_packs(manifest, needed)
     }
 
-    fn add_packs(
-        &self,
-        manifest: &VersionedManifest,
-        needed: &mut BTreeSet<Object>,
-    ) -> Result<(), ArchiveError> {
+    fn add_packs(&self, manifest: &VersionedManifest, needed: &mut Needs) -> Result<(), ArchiveError> {
+        let entry = |pack: &PackRef| (Object::Pack(pack.id), Some(pack.bytes));
         for object in manifest.pages().iter().map(|page| Object::Pack(page.id)) {
-            if !needed.contains(&object) {
-                needed.extend(self.page(&object)?.packs.iter().map(|listed| Object::Pack(listed.pack.id)));
+            if !needed.contains_key(&object) {
+                needed.extend(self.page(&object)?.packs.iter().map(|listed| entry(&listed.pack)));
             }
         }
-        needed.extend(manifest.packs.iter().map(|pack| Object::Pack(pack.id)));
+        needed.extend(manifest.packs.iter().map(entry));
         Ok(())
     }
 

@@ -1,4 +1,5 @@
 //! Brings the series of one service up to date: its newest snapshot first, then its pins, then older snapshots.
+//! It then replaces what it finds damaged, and applies the retention.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,7 +19,8 @@ use crate::limits;
 use crate::plan::{self, Taken};
 use crate::policy::{Keep, Policies, Unrecorded};
 use crate::prune::{Sweep, expired, taken};
-use crate::series::{Series, read_histories, write_histories};
+use crate::scrub::scrub;
+use crate::series::{Series, read_histories, write_condition, write_histories};
 use crate::standing::{Lead, Members, Standing};
 
 /// The parameters of an upload.
@@ -39,10 +41,15 @@ pub struct Upload<'a> {
     pub definitions: &'a [(String, Vec<u8>)],
     /// A retention that the archive has been too full to record.
     pub unrecorded: Option<Unrecorded>,
-    /// The time after which no further older snapshot is begun, so that new ones do not wait for long.
+    /// The time after which no further older snapshot is begun, so that new ones do not wait for long. Reading objects
+    /// back and replacing them each get as much.
     pub backfill_max: Duration,
     /// The full names of damaged objects. They are replaced if the store still has them.
     pub damaged: &'a [String],
+    /// Whether the last verification of the whole archive has found damage in this series.
+    pub has_failed_verification: bool,
+    /// Whether an exported recovery file has all of this node's secrets.
+    pub has_recovery_file: bool,
     /// Receives the bytes done and the total of the snapshot that is being sent.
     pub progress: &'a dyn Fn(u64, u64),
 }
@@ -55,6 +62,8 @@ pub enum Unpruned {
     UnknownRetention,
     /// The access key may not delete objects.
     Denied,
+    /// A snapshot that would stay is incomplete.
+    Damaged,
 }
 
 /// The result of an upload.
@@ -74,6 +83,12 @@ pub struct Uploaded {
     pub pack_bytes: u64,
     /// All bytes that were sent, including requests and retries.
     pub sent_bytes: u64,
+    /// The bytes that were read back and checked against their hashes.
+    #[serde(default)]
+    pub verified_bytes: u64,
+    /// The number of needed objects that are missing or damaged, and that the node could not replace.
+    #[serde(default)]
+    pub damaged_objects: usize,
     /// The space that the service now takes in the archive.
     pub stored_bytes: u64,
 }
@@ -143,11 +158,13 @@ impl Upload<'_> {
                 Writer { upload: self, check: &check, series, spared: &mut spared, pack_bytes: 0 };
             let latest = writer.send_latest(latest)?;
             let backfill = writer.send_pins().and_then(|()| writer.fill_gaps());
+            let verified_bytes = writer.scrub_and_repair();
             let Writer { mut series, pack_bytes, .. } = writer;
             // A write that seems to have failed may have happened, so the listing is no basis for a prune.
             if matches!(backfill, Err(ArchiveError::Storage { .. })) {
-                series = Series::read(bucket, self.series)?;
+                series.list()?;
             }
+            let verified_bytes = verified_bytes?;
             let snapshots_before = series.manifests.len();
             let unpruned = self.prune(&mut series, &spared, &check);
             backfill?;
@@ -159,6 +176,8 @@ impl Upload<'_> {
                 unpruned: unpruned?,
                 pack_bytes,
                 sent_bytes: bucket.sent_bytes() - sent_before,
+                verified_bytes,
+                damaged_objects: series.condition.damaged.len(),
                 stored_bytes: series.bytes(),
             })
         });
@@ -245,6 +264,9 @@ impl Upload<'_> {
         let Some((own, keep)) = series.histories.of(&self.standing.members).zip(self.keep(series)?) else {
             return Ok(Some(Unpruned::UnknownRetention));
         };
+        if self.has_failed_verification {
+            return Ok(Some(Unpruned::Damaged));
+        }
         let mut ids = expired(series, own, keep);
         // The upload may have failed before it has written the object of a new pin.
         for pinned in self.store.pins()?.iter().filter_map(|pin| local_manifest(self.store, pin.snapshot?)) {
@@ -253,6 +275,7 @@ impl Upload<'_> {
         }
         match (Sweep { spared, check }).run(series, &ids) {
             Err(ArchiveError::Undeletable { .. }) => Ok(Some(Unpruned::Denied)),
+            Err(ArchiveError::Damaged { .. }) => Ok(Some(Unpruned::Damaged)),
             outcome => outcome.map(|()| None),
         }
     }
@@ -274,8 +297,17 @@ impl Writer<'_, '_> {
         let Upload { standing, is_claim, .. } = self.upload;
         let head = self.upload.next_head(self.series.histories.of(&standing.members))?;
         let authors = self.series.authors();
-        self.replace_damaged()?;
+        let directory = format!("{}/", self.series.name);
+        let reported = self.upload.damaged.iter().filter(|name| name.starts_with(&directory));
+        self.series.condition.damaged.extend(reported.cloned());
+        for name in self.upload.damaged {
+            self.replace(name)?;
+        }
         let latest = self.send(&source)?;
+        // The snapshot becomes the head only if the storage itself lists it.
+        self.series.list()?;
+        self.series.check_listed(&source.packs)?;
+        self.series.check_listing(&Object::Manifest(latest), None)?;
         self.series.histories.attribute(&authors);
         self.series.histories.extend(standing, Summary { latest, ..head }, &authors, *is_claim);
         self.series.histories.replace(&standing.members, self.upload.replaced());
@@ -408,25 +440,52 @@ impl Writer<'_, '_> {
         Ok(snapshot)
     }
 
-    fn replace_damaged(&mut self) -> Result<(), ArchiveError> {
-        let Upload { store, damaged, definitions, .. } = self.upload;
-        let directory = format!("{}/", self.series.name);
-        for object in damaged.iter().filter_map(|name| Object::parse(name.strip_prefix(&directory)?)) {
-            let contents = match &object {
-                Object::Pack(id) => read_pack(store, *id).ok(),
-                Object::Base(id) | Object::Manifest(id) => {
-                    store.manifest(*id).ok().map(|(_, encoded)| encoded)
-                }
-                Object::Definition { file, .. } => {
-                    definitions.iter().find(|(name, _)| name == file).map(|(_, contents)| contents.clone())
-                }
-                Object::Pin { .. } => None,
-            };
-            if let Some(contents) = contents.filter(|contents| object.is_intact(contents)) {
-                self.put(object, contents)?;
+    /// Looks for damage, replaces the objects that the store still has, and records the others. Returns the bytes that
+    /// it has read back.
+    fn scrub_and_repair(&mut self) -> Result<u64, ArchiveError> {
+        let Upload { began_ms, backfill_max, has_recovery_file, .. } = *self.upload;
+        let verified_bytes = scrub(&mut self.series, began_ms, backfill_max)?;
+        self.series.condition.has_recovery_file = has_recovery_file;
+        let damaged = self.series.condition.damaged.clone();
+        // The damage is recorded first, so that it is known even if a replacement fails.
+        write_condition(&self.series)?;
+        let began = Instant::now();
+        for name in &damaged {
+            self.replace(name)?;
+            if began.elapsed() > backfill_max {
+                break;
             }
         }
-        Ok(())
+        if self.series.condition.damaged != damaged {
+            write_condition(&self.series)?;
+        }
+        Ok(verified_bytes)
+    }
+
+    /// Replaces the object with this full name, if it is of this series and the store has it intact.
+    fn replace(&mut self, name: &str) -> Result<(), ArchiveError> {
+        let store = self.upload.store;
+        let directory = format!("{}/", self.series.name);
+        let Some(object) = name.strip_prefix(&directory).and_then(Object::parse) else { return Ok(()) };
+        let contents = match &object {
+            Object::Pack(id) => read_pack(store, *id).ok(),
+            Object::Base(id) | Object::Manifest(id) => store.manifest(*id).ok().map(|(_, encoded)| encoded),
+            Object::Definition { snapshot, file } => self.definition_for(*snapshot, file),
+            Object::Pin { .. } => None,
+        };
+        match contents {
+            Some(contents) if object.is_intact(&contents) => self.put(object, contents),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a present definition file, unless a key of the archived snapshot has been forgotten since.
+    fn definition_for(&self, snapshot: SnapshotId, file: &str) -> Option<Vec<u8>> {
+        let keys = needed_keys(self.series.manifests.get(&snapshot)?);
+        if keys.into_iter().any(|key| self.upload.store.log_secret(key).is_none()) {
+            return None;
+        }
+        self.upload.definitions.iter().find(|(name, _)| name == file).map(|(_, contents)| contents.clone())
     }
 
     fn put_if_different(&mut self, object: Object, contents: &[u8]) -> Result<(), ArchiveError> {
@@ -444,6 +503,7 @@ impl Writer<'_, '_> {
         self.series.bucket.put(&name, contents.into())?;
         // The object may replace a withdrawn pin.
         self.series.leftovers.retain(|leftover| *leftover != name);
+        self.series.condition.damaged.remove(&name);
         self.series.objects.insert(object, bytes);
         Ok(())
     }

@@ -8,7 +8,7 @@ use sustain_store::Progress;
 
 use crate::error::ArchiveError;
 use crate::layout::Object;
-use crate::series::Series;
+use crate::series::{Needs, Series};
 
 /// What is wrong with each damaged object, by its full name.
 type Faults = BTreeMap<String, &'static str>;
@@ -42,9 +42,9 @@ pub fn verify(
     let mut damaged = BTreeMap::new();
     for id in snapshots(series) {
         let mut own = Faults::new();
-        let mut needed = series.definitions_of(id);
+        let mut needed = Needs::new();
         note(series.add_needs(id, &mut needed), &mut own)?;
-        for object in needed {
+        for object in needed.into_keys() {
             if progress.cancelled() {
                 return Err(ArchiveError::Cancelled);
             }
@@ -72,6 +72,26 @@ pub fn verify(
         report.damaged_services.push(series.name.service.clone());
     }
     report.damaged_objects.extend(found);
+    Ok(())
+}
+
+/// Reads one snapshot back, and stops at the first damage.
+///
+/// # Errors
+/// If an object is missing or damaged, the archive is unavailable, or the operation is cancelled.
+pub fn verify_snapshot(
+    series: &Series<'_>,
+    id: SnapshotId,
+    progress: &dyn Progress,
+) -> Result<(), ArchiveError> {
+    let needed = series.needs_of(&[id].into())?;
+    progress.total(needed.values().flatten().copied().fold(0, u64::saturating_add));
+    for object in needed.keys() {
+        if progress.cancelled() {
+            return Err(ArchiveError::Cancelled);
+        }
+        progress.advance(series.get(object)?.len() as u64);
+    }
     Ok(())
 }
 

@@ -102,6 +102,14 @@ impl Selection {
         self.load_settings().map(|(path, settings)| (path, settings.config))
     }
 
+    /// Loads the configuration, unless none is given and this machine has none.
+    pub(crate) fn config_if_any(&self) -> Result<Option<Config>, Failure> {
+        if self.config.is_empty() && find_config().is_none() {
+            return Ok(None);
+        }
+        Ok(Some(self.load_config()?.1))
+    }
+
     /// Like [`Selection::load_config`], with all keys of the file.
     pub(crate) fn load_settings(&self) -> Result<(PathBuf, NodeSettings), Failure> {
         self.reject_store()?;

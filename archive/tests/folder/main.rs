@@ -2,6 +2,7 @@
 
 #![cfg(test)]
 
+mod damage;
 mod model;
 
 use std::collections::BTreeMap;
@@ -148,6 +149,8 @@ impl Rig {
             unrecorded: None,
             backfill_max: Duration::MAX,
             damaged,
+            has_failed_verification: false,
+            has_recovery_file: true,
             progress: &|done, _| before_pack(&options, done),
         };
         upload.run(&bucket)
@@ -359,7 +362,7 @@ fn damage_to_any_object_is_found_frees_nothing_and_is_repaired() {
     }
     let mut files = ["packs", "bases", "manifests", "definitions"].map(|kind| rig.files(kind)).concat();
     files.extend(
-        ["summary.json", "histories"]
+        ["summary.json", "histories", "condition"]
             .map(|it| rig.directory.path().join(format!("archive/{}/{it}", rig.name))),
     );
     for file in files {
@@ -379,7 +382,8 @@ fn damage_to_any_object_is_found_frees_nothing_and_is_repaired() {
         rig.push_after(1);
     }
     rig.store.rebase(&rig.name.service, None).unwrap();
-    assert_eq!(rig.upload_as(1, &[], &|_, _| ()).unwrap_err().kind(), ErrorKind::Corrupt);
+    let uploaded = rig.upload();
+    assert_eq!((uploaded.unpruned, uploaded.pruned), (Some(Unpruned::Damaged), 0));
     assert!(packs.iter().all(|pack| pack.exists()));
     assert_eq!(rig.recover_all().unwrap(), [0], "new snapshots are still archived");
 }

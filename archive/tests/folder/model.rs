@@ -373,6 +373,8 @@ impl World {
             unrecorded: None,
             backfill_max: Duration::MAX,
             damaged: &[],
+            has_failed_verification: false,
+            has_recovery_file: true,
             progress: &|_, _| step(),
         };
         let outcome = upload.run(&bucket);

@@ -173,7 +173,7 @@ pub(crate) fn give_tree(top: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
 }
 
 /// Replaces a file atomically and durably. It and any new directory get their modes whatever the umask.
-fn write_file(path: &Path, mut contents: impl io::Read, mode: u32) -> Result<(), Failure> {
+pub(crate) fn write_file(path: &Path, mut contents: impl io::Read, mode: u32) -> Result<(), Failure> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     let mut write = || {
         if !directory.exists() {

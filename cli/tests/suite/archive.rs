@@ -1,8 +1,10 @@
 //! The procedures in docs/operations/archive.md, with a folder. `make test-archive` runs the tests with an S3 server.
 
 mod benchmark;
+mod damage;
 mod frozen;
 mod histories;
+mod keys;
 mod locked;
 mod s3;
 mod salvage;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sustain_archive::internal::{ArchiveError, Archived, Bucket, Keep, Location, Options, Unrecorded};
+use sustain_store::error_chain;
 
 use super::Archiver;
 use super::mounts::{check_mounted, is_same_folder};
@@ -72,13 +73,22 @@ pub(crate) async fn replace(
     change(archiver, call).await.map(drop)
 }
 
-/// Changes the settings. A new location must pass a test write. A running upload ends, and later resumes.
+/// Changes the settings. A new location needs a recovery file, and must pass a test write.
+/// A running upload ends, and later resumes.
 pub(crate) async fn change(archiver: Arc<Archiver>, call: ArchiveChange) -> Result<ArchiveEffect, Failure> {
     call.settings.check()?;
     check_keep(call.keep(Some(Keep { keep_last: 0, keep_hourly: 0, keep_daily: 0 })))?;
     if !archiver.definitions.can_author() {
         return Err(Failure::new(exit::KEY, "this node cannot archive, because it lacks the cluster secret")
             .with_hint("run the command on the nodes that can run services"));
+    }
+    // An access key that this call replaces must be on record, and its replacement must not.
+    if let Err(error) = archiver.definitions.record_removals(archiver.access_key().as_deref()).await {
+        tracing::warn!(error = error_chain(&error), "cannot record the keys that a removed node knows");
+    }
+    if archiver.settings().is_none() {
+        // Another node may have recorded an export a moment ago.
+        archiver.definitions.refresh().await;
     }
     blocking(move || apply(&archiver, &call)).await
 }
@@ -93,6 +103,9 @@ fn apply(archiver: &Archiver, call: &ArchiveChange) -> Result<ArchiveEffect, Fai
     };
     let known = current.filter(|current| is_same_place(&current.location, &settings.location));
     settings.records_retention = known.as_ref().is_none_or(|known| known.records_retention);
+    if known.is_none() && !call.is_dry_run {
+        require_recovery_file(archiver)?;
+    }
     let Some(bucket) = open(archiver, call, known.as_ref())? else {
         return Ok(ArchiveEffect { keep: call.keep(Some(settings.keep)), expiring: Vec::new() });
     };
@@ -123,6 +136,18 @@ fn apply(archiver: &Archiver, call: &ArchiveChange) -> Result<ArchiveEffect, Fai
     }
     install(archiver, Some(settings), known.is_some())?;
     Ok(ArchiveEffect { keep, expiring: Vec::new() })
+}
+
+/// Refuses a new archive that nobody could read after the loss of the nodes.
+fn require_recovery_file(archiver: &Archiver) -> Result<(), Failure> {
+    if archiver.definitions.has_recovery_file(&archiver.config)? {
+        return Ok(());
+    }
+    let what = "an archive is unreadable without a recovery file, and no current one has been exported";
+    Err(Failure::new(exit::USAGE, what).with_hint(
+        "add `--recovery-to FILE`, or first run `snapctl key export --recovery --to FILE`; keep that file away from \
+         the nodes",
+    ))
 }
 
 /// Opens or creates the archive of a change. Returns none if a dry run finds that it would be created.

@@ -167,6 +167,11 @@ impl Archiver {
         self.shared.lock().settings.clone()
     }
 
+    /// The ID of the access key with which this node uploads.
+    pub(crate) fn access_key(&self) -> Option<String> {
+        Some(self.settings()?.location.credentials?.id)
+    }
+
     /// The state of the archive; none if this node has none.
     pub(crate) fn report(&self) -> Option<ArchiveReport> {
         let shared = self.shared.lock();
@@ -214,9 +219,13 @@ impl Archiver {
 
     /// The lines for `snapctl status --check`.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let mut lines: Vec<String> =
-            self.stale().iter().map(|(service, what)| format!("{service}: {what}")).collect();
+        let mut lines = Vec::new();
         if let Some(report) = self.report() {
+            for (service, what) in self.stale() {
+                let is_damaged = report.services.iter().any(|it| it.service == service && it.is_damaged);
+                let step = if is_damaged { "; run `snapctl archive verify --repair`" } else { "" };
+                lines.push(format!("{service}: {what}{step}"));
+            }
             for archived in report.services.iter().filter(|it| it.rival.is_some_and(|rival| !rival.is_owner))
             {
                 lines.push(format!("{}: another cluster also writes to its archive", archived.service));

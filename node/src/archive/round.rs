@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use sustain_archive::internal::{
     ArchiveError, Bucket, Histories, LEASE, Lead, Members, Namesake, Now, Options, Record, SeriesName,
-    Standing, Survey, Unpruned, Upload, Uploaded, all_series, mark_deleted, read_histories,
+    Standing, Survey, Unpruned, Upload, Uploaded, all_series, mark_deleted, read_condition, read_histories,
 };
 use sustain_proto::{Held, ServiceName};
 use tokio::runtime::Handle;
@@ -172,6 +172,8 @@ impl Round<'_> {
         let series = series_of(self.archiver, service)?;
         let schedule = self.settings.schedule();
         let histories = read_histories(bucket, &series)?;
+        let condition = read_condition(bucket, &series)?;
+        self.record(service, |record| record.has_recorded_damage = !condition.damaged.is_empty());
         let mut namesakes = Vec::new();
         for name in listed.iter().filter(|name| name.service == *service && **name != series) {
             // An unreadable directory of a former service must not keep the present one from being archived.
@@ -199,6 +201,7 @@ impl Round<'_> {
         self.record(service, |record| {
             observe(record, &histories, &standing, now());
             record.unpruned = uploaded.unpruned;
+            record.has_recorded_damage = uploaded.damaged_objects > 0;
         });
         if uploaded.unpruned == Some(Unpruned::UnknownRetention) {
             self.archiver.shared.lock().has_retention = false;
@@ -227,6 +230,8 @@ impl Round<'_> {
             unrecorded: self.settings.unrecorded,
             backfill_max: Duration::from_millis(self.settings.every.as_millis() / 4),
             damaged: self.call.as_ref().map_or(&[], |call| &call.damaged),
+            has_failed_verification: self.record(service, |record| record.is_damaged),
+            has_recovery_file: archiver.definitions.has_recovery_file(&archiver.config).unwrap_or(false),
             progress: &|bytes_done, bytes_total| {
                 archiver.shared.lock().sending =
                     Some(Sending { service: service.clone(), bytes_done, bytes_total });
@@ -250,12 +255,13 @@ impl Round<'_> {
             is_current: false,
         };
         if table.get(service).is_none() && self.archiver.definitions.get(service).is_none() {
-            let keeping = self.ask(cluster.keeping()).unwrap_or_default();
-            let announced = keeping.newest.iter().filter(|it| it.level.service == *service);
             standing.lead = Lead::Files;
             standing.branch = store.snapshots(Some(service)).unwrap_or_default();
-            standing.is_current =
-                standing.branch.last().map(|it| it.seq) >= announced.map(|it| it.level.seq).max();
+            if let Some(keeping) = self.ask(cluster.keeping()) {
+                let announced = keeping.newest.iter().filter(|it| it.level.service == *service);
+                standing.is_current =
+                    standing.branch.last().map(|it| it.seq) >= announced.map(|it| it.level.seq).max();
+            }
         } else if let Some(running) = self.ask(async { table.handle(service)?.running_branch().await }) {
             standing.lead = Lead::Running { term: running.term, has_majority: running.has_majority };
             standing.branch = store.snapshots(Some(service)).unwrap_or_default();
@@ -282,16 +288,10 @@ impl Round<'_> {
             return Ok(());
         }
         for series in listed {
-            let active =
-                self.archiver.definitions.get(&series.service).filter(|it| it.state == State::Active);
-            if active.is_some_and(|it| SeriesName::created(it.name, it.id.to_string()) == *series) {
-                continue;
+            let ended = self.archiver.definitions.ended(&series.service);
+            if ended.iter().any(|id| SeriesName::created(series.service.clone(), id.to_string()) == *series) {
+                mark_deleted(bucket, series, cluster.node_id(), &members)?;
             }
-            let files = export_definitions(self.archiver.store.path(), &series.service)?;
-            if files.iter().all(|(file, _)| *file != series.to_string()) {
-                continue;
-            }
-            mark_deleted(bucket, series, cluster.node_id(), &members)?;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ pub(super) const PAGES_MAX: usize = 4 * RECORDS_MAX / HASHES_MAX;
 pub(super) const FILE_BYTES_MAX: usize = 2 * HEADS_MAX * MESSAGE_BYTES_MAX;
 
 /// How long a deleted service can be restored.
-pub(super) const GRACE_MS: u64 = 7 * 24 * 3_600_000;
+pub const GRACE_MS: u64 = 7 * 24 * 3_600_000;
 
 /// How long a node must have known of a deletion before it purges the service. The time in the fact is not enough,
 /// because the clock of the node that deleted it may have been far behind.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   edits, keys ──▶ registry ◀──▶ sync ◀──▶ peers
-//!                    │  │  └────▶ files in STORE/definitions
+//!   and notes        │  │  └────▶ files in STORE/definitions
 //!                    │  └───────▶ the store's keys
 //!                    └──────────▶ watchers: the daemon and the purge task
 //! ```
@@ -19,6 +19,7 @@ mod grace;
 mod keys;
 mod limits;
 mod logic;
+mod notes;
 mod recovery_file;
 mod registry;
 pub(crate) mod stored;
@@ -29,8 +30,10 @@ mod tests;
 pub use edits::{Member, MemberState, Quorum, Written};
 pub use error::DefinitionError;
 pub use keys::{KeyChange, KeysForgotten};
-pub use limits::SETTINGS_BYTES_MAX;
+pub use limits::{GRACE_MS, SETTINGS_BYTES_MAX};
 pub use logic::fact::ServiceId;
+pub use logic::notes::Exported;
+pub(crate) use logic::notes::{Cause, Rotation};
 pub use logic::view::{Conflict, Definition, State, Target};
 pub use recovery_file::RecoveryFile;
 pub(crate) use registry::{Definitions, Lease, Purge};

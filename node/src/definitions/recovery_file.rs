@@ -14,6 +14,7 @@ use sustain_proto::checked_text::{Flaw, checked_words, format_checked};
 use sustain_store::{ClusterKeys, Secrets};
 use toml::{Table, Value};
 
+use super::logic::notes::Exported;
 use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceOptions, VmOptions};
 
 pub(super) const TITLE: &str = "sustain recovery file, version 1";
@@ -80,6 +81,12 @@ impl RecoveryFile {
     /// The services of the exporting node's configuration file.
     pub fn services(&self) -> impl Iterator<Item = &ServiceConfig> {
         self.services.iter().map(|service| &service.config)
+    }
+
+    /// Describes the file without its secrets.
+    #[must_use]
+    pub fn exported(&self) -> Exported {
+        Exported::of(&self.keys, self.services().map(|service| service.name.clone()).collect())
     }
 
     /// The text of the file, which is secret.

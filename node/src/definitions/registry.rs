@@ -17,6 +17,7 @@ use super::logic::authority::{Credentials, Signer, Vouchers};
 use super::logic::fact::{Authority, Hash, ServiceId};
 use super::logic::ledger::{Ledger, is_purge, merge};
 use super::logic::message::Cursor;
+use super::logic::notes;
 use super::logic::revise::{Author, Facts, countersign};
 use super::logic::view::{Definition, State, View, hash_of_ids};
 use crate::clock;
@@ -39,6 +40,8 @@ pub(super) struct Shared {
     pub(super) run: PathBuf,
     /// The services in the configuration file, each with whether it has a secret file of its own.
     pub(super) configured: BTreeMap<ServiceName, bool>,
+    /// The newest secret in each of those files when the node started.
+    pub(super) own_secrets: BTreeMap<ServiceName, KeyId>,
     events: Arc<EventLog>,
     /// Held from deciding on a change until it is published. Locked before `known`.
     pub(super) writing: Mutex<()>,
@@ -67,6 +70,7 @@ pub(super) struct Known {
     pub(super) peers: BTreeMap<NodeId, PeerState>,
     /// The peers with which an exchange is due.
     pub(super) due: BTreeSet<NodeId>,
+    pub(super) removed_before_start: BTreeSet<NodeId>,
 }
 
 /// What this process has learnt about a peer.
@@ -157,7 +161,7 @@ impl Definitions {
         let names: BTreeSet<ServiceName> = records.iter().map(|record| record.name.clone()).collect();
         for Record { name, id, mut heads, freed } in records {
             heads.retain(|head| signers.is_empty() || known.trusted.contains(&head.fact.authority));
-            if heads.is_empty() {
+            if heads.is_empty() && name.as_str() != notes::NAME {
                 let what =
                     "its definition is signed by another cluster secret than this node's, and is ignored";
                 events.add(Happening::Problem { service: Some(name.clone()), what: what.to_owned() });
@@ -180,6 +184,7 @@ impl Definitions {
                 .iter()
                 .map(|it| (it.name.clone(), it.secret_file.is_some()))
                 .collect(),
+            own_secrets: own_secrets(config),
             events,
             writing: Mutex::new(()),
             known: Mutex::new(known),
@@ -201,6 +206,11 @@ impl Definitions {
 
     pub(crate) fn get(&self, name: &ServiceName) -> Option<Definition> {
         self.0.known.lock().views.get(name)?.definition.clone()
+    }
+
+    /// The services of this name that are known to have been deleted, purged or outranked.
+    pub(crate) fn ended(&self, name: &ServiceName) -> Vec<ServiceId> {
+        self.view(name).ended().collect()
     }
 
     /// Signals changes to the definitions, to the leases and to the progress of purges.
@@ -301,25 +311,32 @@ impl Definitions {
         revise: impl FnOnce(&Author<'_>) -> Result<Facts, DefinitionError> + Send + 'static,
     ) -> Result<(), DefinitionError> {
         let name = name.clone();
-        self.blocking(move |shared| {
-            let _writing = shared.writing.lock();
-            let (known, none) = (shared.known.lock(), View::default());
-            let facts = revise(&Author {
-                node: shared.node,
-                now_ms: clock::wall_ms(),
-                signers: &shared.signers,
-                ledger: &known.ledger,
-                name: &name,
-                view: known.views.get(&name).unwrap_or(&none),
-            })?;
-            drop(known);
-            shared.commit(facts)
-        })
-        .await
+        self.blocking(move |shared| shared.author(&name, revise)).await
     }
 }
 
 impl Shared {
+    /// Like [`Definitions::author`], on the calling thread.
+    pub(super) fn author(
+        &self,
+        name: &ServiceName,
+        revise: impl FnOnce(&Author<'_>) -> Result<Facts, DefinitionError>,
+    ) -> Result<(), DefinitionError> {
+        let _writing = self.writing.lock();
+        let known = self.known.lock();
+        let none = View::default();
+        let facts = revise(&Author {
+            node: self.node,
+            now_ms: clock::wall_ms(),
+            signers: &self.signers,
+            ledger: &known.ledger,
+            name,
+            view: known.views.get(name).unwrap_or(&none),
+        })?;
+        drop(known);
+        self.commit(facts)
+    }
+
     /// Merges trusted facts, stores the result, and then publishes it. The caller holds `writing`.
     pub(super) fn commit(&self, facts: Facts) -> Result<(), DefinitionError> {
         let mut stored = Vec::new();
@@ -339,12 +356,13 @@ impl Shared {
         outcome
     }
 
-    /// Writes the files of living services again if a copy is damaged or missing.
+    /// Writes the files of living services and of notes again if a copy is damaged or missing.
     pub(super) fn repair_files(&self) -> Result<(), DefinitionError> {
         let _writing = self.writing.lock();
         let mut services = Vec::new();
         let known = self.known.lock();
-        for name in &known.living {
+        let notes = known.views.keys().filter(|name| name.as_str() == notes::NAME);
+        for name in known.living.iter().chain(notes) {
             let namesakes = known.ledger.namesakes(name).into_iter().flatten();
             services.extend(namesakes.map(|(id, heads)| Record {
                 name: name.clone(),
@@ -419,6 +437,17 @@ impl Shared {
         set_member(&mut known.living, name, !view.ring.keys.is_empty());
         known.views.insert(name.clone(), view);
     }
+}
+
+/// The newest secret of each service that has a readable secret file of its own.
+fn own_secrets(config: &Config) -> BTreeMap<ServiceName, KeyId> {
+    let mut all = BTreeMap::new();
+    for service in &config.services {
+        if let Some(Ok(secrets)) = service.secret_file.as_deref().map(load_secrets) {
+            all.insert(service.name.clone(), secrets.newest().id());
+        }
+    }
+    all
 }
 
 fn set_member(names: &mut BTreeSet<ServiceName>, name: &ServiceName, is_member: bool) {

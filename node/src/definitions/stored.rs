@@ -9,7 +9,9 @@ use sustain_store::{Secret, Secrets, Store};
 use super::error::DefinitionError;
 use super::files::{Files, Record};
 use super::logic::authority::Signer;
+use super::logic::fact::ServiceId;
 use super::logic::ledger::{Namesakes, merge};
+use super::logic::notes;
 use super::logic::view::{Definition, View};
 use crate::config::{Consent, ServiceSpec};
 
@@ -34,6 +36,7 @@ pub fn import_definition(store: &Path, file: &str, contents: &[u8]) -> Result<()
 pub struct StoredDefinitions {
     views: BTreeMap<ServiceName, View>,
     unreadable: BTreeSet<ServiceName>,
+    unreadable_notes: usize,
     damaged: Vec<PathBuf>,
 }
 
@@ -46,17 +49,22 @@ impl StoredDefinitions {
         let signers = Signer::all(secrets);
         let (records, damaged) = Files::in_store(store).read_all()?;
         let (mut names, mut unreadable) = (BTreeMap::<ServiceName, Namesakes>::new(), BTreeSet::new());
+        let mut unreadable_notes = 0;
         for Record { name, id, heads, .. } in records {
             let mut trusted = heads.clone();
             trusted.retain(|head| signers.iter().any(|signer| signer.authority == head.fact.authority));
             if heads.iter().any(|head| trusted.iter().all(|it| it.revision_hash != head.revision_hash)) {
-                unreadable.insert(name.clone());
+                if name.as_str() == notes::NAME && heads.iter().all(|head| head.revision().keys().is_none()) {
+                    unreadable_notes += 1;
+                } else {
+                    unreadable.insert(name.clone());
+                }
             }
             names.entry(name).or_default().insert(id, merge(&trusted, &[]));
         }
         let views =
             names.into_iter().map(|(name, namesakes)| (name, View::of(&namesakes, &signers))).collect();
-        Ok(Self { views, unreadable, damaged })
+        Ok(Self { views, unreadable, unreadable_notes, damaged })
     }
 
     /// The definitions of all active and deleted services, by name.
@@ -68,6 +76,17 @@ impl StoredDefinitions {
     #[must_use]
     pub const fn unreadable(&self) -> &BTreeSet<ServiceName> {
         &self.unreadable
+    }
+
+    /// The number of records about exports and removals that only other cluster secrets have signed.
+    #[must_use]
+    pub const fn unreadable_notes(&self) -> usize {
+        self.unreadable_notes
+    }
+
+    /// The purged services of this name.
+    pub fn purged(&self, name: &ServiceName) -> impl Iterator<Item = ServiceId> {
+        self.views.get(name).into_iter().flat_map(|view| view.purged.keys().copied())
     }
 
     /// The files that are damaged.

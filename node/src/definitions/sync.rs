@@ -41,6 +41,8 @@ impl SyncError {
 impl Definitions {
     /// Starts the background work, which ends with `cancel`.
     pub(crate) fn start(&self, cluster: &Cluster, tasks: &TaskTracker, cancel: &CancellationToken) {
+        self.0.known.lock().removed_before_start =
+            cluster.removed().into_iter().map(|(node, _)| node).collect();
         *self.0.cluster.lock() = Some(cluster.clone());
         let (definitions, cluster, cancel) = (self.clone(), cluster.clone(), cancel.clone());
         tasks.spawn(async move {

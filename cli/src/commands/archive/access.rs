@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use sustain_archive::internal::{Bucket, Credentials, Location, Options, Series, SeriesName, all_series};
+use sustain_node::config::Config;
 use sustain_node::internal::{ArchiveSettings, exit, no_archive};
 use sustain_node::operations::Failure;
 use sustain_proto::NodeId;
@@ -42,6 +43,11 @@ impl Access {
         credentials: Option<PathBuf>,
     ) -> Self {
         Self { endpoint, region, credentials }
+    }
+
+    /// Whether the options name a server, which may be another than the node's.
+    pub(super) const fn names_server(&self) -> bool {
+        self.endpoint.is_some()
     }
 
     /// Combines a bucket or folder with the options.
@@ -80,10 +86,9 @@ pub(super) fn node_settings(selection: &Selection) -> Result<Option<ArchiveSetti
     ArchiveSettings::load(&config)
 }
 
-/// The nodes that the selected node's configuration lists. It is empty on a machine that is no node.
-pub(super) fn own_nodes(selection: &Selection) -> BTreeSet<NodeId> {
-    let nodes = selection.load_config().map(|(_, config)| config.nodes).unwrap_or_default();
-    nodes.iter().map(|node| node.id).collect()
+/// The nodes that a node's configuration lists. There are none on a machine that is no node.
+pub(super) fn own_nodes(config: Option<&Config>) -> BTreeSet<NodeId> {
+    config.iter().flat_map(|config| &config.nodes).map(|node| node.id).collect()
 }
 
 /// The series of an archive.

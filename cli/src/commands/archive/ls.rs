@@ -34,7 +34,7 @@ pub(super) fn run(args: &LsArgs, selection: &Selection, output: &Output) -> Resu
     let listing = read_all(&bucket)?;
     warn_of_damage(&listing, output);
     let policies = Policies::read(&bucket)?;
-    let own = own_nodes(selection);
+    let own = own_nodes(selection.config_if_any().unwrap_or_default().as_ref());
     let mut entries = Vec::new();
     for series in &listing.series {
         for archived in series.snapshots() {

@@ -35,8 +35,9 @@ enum ArchiveCommand {
     Set(set::SetArgs),
     /// Upload the services' snapshots now, and apply the retention
     ///
-    /// The node waits up to 10 s for a new snapshot of each service, and then uploads the newest. It continues if
-    /// this command is interrupted. The exit code is 3 if only some services were uploaded.
+    /// The node waits for a new snapshot of each service, uploads the newest, and verifies a share of the older packs.
+    /// It continues if this command is interrupted. The exit code is 3 if only some services were uploaded or a
+    /// snapshot lacks recent writes, and 13 if the archive has damage that the node cannot repair.
     Run,
     Ls(ls::LsArgs),
     Verify(verify::VerifyArgs),

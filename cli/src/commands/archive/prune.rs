@@ -14,7 +14,7 @@ use sustain_proto::human::{counted, quoted};
 use sustain_store::limits::PREFIX_DIGITS_MIN;
 
 use super::access::{Access, own_nodes, read_all, warn_of_damage};
-use super::unwanted::{find_abandoned, find_snapshot};
+use super::unwanted::{check_kept, find_abandoned, find_snapshot};
 use crate::confirm::Confirm;
 use crate::output::Output;
 use crate::target::Selection;
@@ -25,6 +25,9 @@ use crate::text;
 /// Nodes do this after each upload, unless their access key may not delete. With a location, the command needs no node
 /// and no recovery file. It exits with 3 if some service could not be pruned, and with 11 if a node is uploading all
 /// of them.
+///
+/// Nothing is removed while a snapshot that would stay is incomplete, except damaged snapshots that you name. With
+/// --forget, --snapshot or --directory, the command first downloads and checks the latest snapshot that stays.
 ///
 /// Example: snapctl archive prune s3://backups/home --endpoint https://s3.example.org --credentials pruner.txt
 #[derive(Debug, Args)]
@@ -43,7 +46,7 @@ pub(super) struct PruneArgs {
     #[arg(long, value_name = "ID", conflicts_with = "forget")]
     snapshot: Option<String>,
 
-    /// Instead, remove all snapshots of a deleted or replaced service, by the directory that `snapctl archive ls` shows
+    /// Instead, remove all snapshots of a purged or replaced service, by the directory that `snapctl archive ls` shows
     #[arg(long, value_name = "NAME", conflicts_with_all = ["forget", "snapshot"])]
     directory: Option<String>,
 
@@ -77,6 +80,9 @@ pub(super) fn run(args: &PruneArgs, selection: &Selection, output: &Output) -> R
     if !matches!(prune, Prune::Expired) {
         output.message(&table(&selected));
         args.confirm.ask(&consequence(prune, selected.len()), output)?;
+        check_kept(prune, &affected, &listing.series, output)?;
+        // The answer and the download may have taken long.
+        choose(args, &listing.series, selection)?;
     }
     let holder = NodeId::from_bytes(rand::random());
     let mut pruned = Vec::new();
@@ -107,12 +113,7 @@ fn consequence(prune: Prune, snapshots: usize) -> String {
     let count = counted(snapshots as u64, "snapshot", "snapshots");
     match prune {
         Prune::Snapshot(id) => format!("snapshot {} will be deleted from the archive for good", id.short()),
-        Prune::Deleted => format!(
-            "{count} will be deleted for good, even if the service was undeleted since its last upload"
-        ),
-        Prune::Replaced => {
-            format!("{count} will be deleted for good, and the remaining ones need a current recovery file")
-        }
+        Prune::Deleted | Prune::Replaced => format!("{count} will be deleted for good"),
         Prune::Expired | Prune::Forget(_) => format!("{count} of that history will be deleted for good"),
     }
 }
@@ -133,7 +134,7 @@ fn choose<'a>(
     }
     let Some(prefix) = &args.forget else { return Ok((Prune::Expired, all.iter().collect())) };
     let node = find_history(all, prefix)?;
-    let own = own_nodes(selection);
+    let own = own_nodes(selection.config_if_any()?.as_ref());
     if all.iter().any(|series| series.histories.of_author(node).is_some_and(|it| it.is_of(&own))) {
         let what = format!("{} is the history of this cluster", node.short());
         return Err(Failure::new(exit::USAGE, what).with_hint(

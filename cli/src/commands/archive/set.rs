@@ -13,6 +13,7 @@ use sustain_proto::human::{counted, escaped};
 use super::access::{Access, node_settings, url_of};
 use super::prune::table;
 use super::upload::why_unpruned;
+use crate::commands::key::export::write_recovery_file;
 use crate::confirm::Confirm;
 use crate::output::Output;
 use crate::target::Selection;
@@ -24,6 +25,11 @@ use crate::target::Selection;
 /// settings apply to this node only, and the credentials never leave it, so run the command on every node that can
 /// run services.
 ///
+/// Nobody can read an archive without the recovery file. A new location therefore needs --recovery-to, or an earlier
+/// `snapctl key export --recovery` on any node.
+///
+/// Example: sudo snapctl archive set /mnt/nas/sustain --recovery-to /media/stick/home.recovery
+///
 /// Example: sudo snapctl archive set s3://backups/home --endpoint https://s3.example.org --credentials key.txt
 ///
 /// Example: sudo snapctl archive set /mnt/usb/sustain --every 6h --keep-daily 90
@@ -34,6 +40,10 @@ pub(super) struct SetArgs {
 
     #[command(flatten)]
     access: Access,
+
+    /// First write the cluster's recovery file to this new file, which must be kept away from the nodes
+    #[arg(long, value_name = "FILE", conflicts_with = "dry_run")]
+    recovery_to: Option<PathBuf>,
 
     /// Time between two uploads [default: 1h]
     #[arg(long, value_name = "DURATION")]
@@ -75,7 +85,6 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
     let client = selection.client()?;
     let current = node_settings(selection)?;
     let location = location(args, current.as_ref().map(|current| &current.location))?;
-    let is_first = current.is_none();
     let mut settings = current.unwrap_or_else(|| ArchiveSettings::new(location.clone()));
     settings.location = location;
     settings.every = args.every.unwrap_or(settings.every);
@@ -90,27 +99,32 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
     if !effect.expiring.is_empty() {
         let count = counted(effect.expiring.len() as u64, "snapshot", "snapshots");
         output.message(&format!("warning: this retention gives up {count}:\n{}", table(&effect.expiring)));
-        // Programs that were written for version 0.2.0 pass no --yes.
-        if !args.dry_run && args.confirm.is_possible() {
+        if !args.dry_run {
             args.confirm.ask("the next upload deletes them for good", output)?;
         }
     }
-    if !args.dry_run {
-        change.is_dry_run = false;
-        effect.keep = client.post(routes::CHANGE_ARCHIVE, &change)?.keep;
-    }
-    report(&change, &effect, output)?;
     if args.dry_run {
+        report(&change, &effect, output)?;
         return Ok(exit::SUCCESS);
     }
+    let mut code = exit::SUCCESS;
+    if let Some(file) = &args.recovery_to {
+        if !write_recovery_file(file, selection, output)?.missing.is_empty() {
+            code = exit::PARTIAL;
+        }
+        output.message(&format!(
+            "{} is the recovery file, so omit --recovery-to from now on\n\
+             it decrypts every service: keep it secret, and away from the nodes",
+            file.display()
+        ));
+    }
+    change.is_dry_run = false;
+    effect.keep = client.post(routes::CHANGE_ARCHIVE, &change)?.keep;
+    report(&change, &effect, output)?;
     if args.location.is_some() || args.every.is_some() || args.stale_after.is_some() {
         output.message("note: give the other nodes that use this archive the same location and times");
     }
-    if is_first {
-        output
-            .message("note: the archive is unreadable without the file from `snapctl key export --recovery`");
-    }
-    Ok(exit::SUCCESS)
+    Ok(code)
 }
 
 /// Describes a retention, to follow the word "keeps".

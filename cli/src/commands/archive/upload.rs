@@ -1,6 +1,6 @@
 //! `snapctl archive run`: has the node upload now.
 
-use sustain_archive::internal::{Rival, Unpruned};
+use sustain_archive::internal::{Rival, Unpruned, Uploaded};
 use sustain_node::internal::{ArchiveCall, ArchiveOutcome, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_store::Progress;
@@ -17,7 +17,9 @@ pub(super) fn run(call: &ArchiveCall, selection: &Selection, output: &Output) ->
         output.message(&format!("warning: {warning}"));
     }
     for uploaded in &outcome.uploaded {
-        if let Some(unpruned) = uploaded.unpruned {
+        if is_damaged(uploaded) {
+            output.message(&format!("warning: {}: {}", uploaded.service, why_unpruned(Unpruned::Damaged)));
+        } else if let Some(unpruned) = uploaded.unpruned {
             output.message(&format!("note: {}: {}", uploaded.service, why_unpruned(unpruned)));
         }
     }
@@ -28,10 +30,16 @@ pub(super) fn run(call: &ArchiveCall, selection: &Selection, output: &Output) ->
         }
     }
     Ok(match outcome.failed.values().next() {
+        None if outcome.uploaded.iter().any(is_damaged) => exit::CORRUPT,
+        None if !outcome.warnings.is_empty() => exit::PARTIAL,
         None => exit::SUCCESS,
         Some(failure) if outcome.uploaded.is_empty() => failure.exit_code,
         Some(_) => exit::PARTIAL,
     })
+}
+
+fn is_damaged(uploaded: &Uploaded) -> bool {
+    uploaded.damaged_objects > 0 || uploaded.unpruned == Some(Unpruned::Damaged)
 }
 
 /// Waits for an upload, shows its progress, and reports the services that have failed.
@@ -69,6 +77,9 @@ pub(crate) const fn why_unpruned(unpruned: Unpruned) -> &'static str {
             "nothing is pruned until `snapctl archive set` is given --keep-last, --keep-hourly or --keep-daily"
         }
         Unpruned::Denied => "this key may not delete, so `snapctl archive prune` must run elsewhere",
+        Unpruned::Damaged => {
+            "a snapshot is damaged, so nothing is pruned; run `snapctl archive verify --repair`"
+        }
     }
 }
 

@@ -39,7 +39,12 @@ pub(super) struct VerifyArgs {
 pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let bucket = args.access.open(args.location.as_deref(), selection)?;
     let mut report = read_back(&bucket, output)?;
-    if args.repair && !report.damaged_objects.is_empty() {
+    if args.repair && report.damaged_objects.is_empty() {
+        // Only an upload clears the archive's own record of damage that is gone.
+        if read_all(&bucket)?.series.iter().any(|series| !series.condition.damaged.is_empty()) {
+            upload(&ArchiveCall::default(), selection, output)?;
+        }
+    } else if args.repair {
         let names: Vec<String> = report.damaged_objects.into_keys().collect();
         output.message(&format!("repairing {}", counted(names.len() as u64, "object", "objects")));
         for batch in names.chunks(REPAIR_BATCH_MAX) {
@@ -51,7 +56,7 @@ pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> 
         return Err(Failure::new(exit::NOT_FOUND, "the archive has no snapshot")
             .with_hint("`snapctl status` shows the progress of the first upload"));
     }
-    if args.location.is_none() {
+    if args.location.is_none() && !args.access.names_server() {
         if let Err(failure) = selection.client()?.post(routes::SET_ARCHIVE_DAMAGE, &report.damaged_services) {
             output
                 .message(&format!("warning: the node's status will not show this result: {}", failure.error));
@@ -62,7 +67,8 @@ pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> 
         return Ok(exit::SUCCESS);
     }
     output.message(if args.repair {
-        "hint: this node no longer has those objects; to give a snapshot up, delete its object in `manifests`"
+        "hint: this node no longer has those objects; try another node, or give each of those snapshots up with \
+         `snapctl archive prune --snapshot ID`, and repeat this command"
     } else {
         "hint: on a node, `snapctl archive verify --repair` replaces the objects that it still has"
     });

@@ -8,14 +8,16 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 use sustain_node::config::{Config, SecretError, save_secrets};
-use sustain_node::definitions::RecoveryFile;
-use sustain_node::internal::exit;
+use sustain_node::definitions::{Exported, RecoveryFile};
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
-use sustain_store::Secrets;
+use sustain_store::{Secrets, finish_file};
 
 use super::{secret_failure, stored};
+use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
+use crate::install::write_file;
 use crate::output::Output;
 use crate::target::Selection;
 
@@ -25,7 +27,9 @@ use crate::target::Selection;
 /// is plain text: keep it away from the nodes, for example in a password manager.
 ///
 /// With --recovery, the file and one store or an archive suffice for `snapctl recover`. It also covers services that
-/// are created later and their key changes. Export it again after changing a secret file or `[[services]]`.
+/// are created later and their key changes. The cluster records the export. After a change of a secret file or
+/// a new entry in `[[services]]`, a node with an archive fails `snapctl status --check` until the next one. The exit
+/// code is 3 if this node lacks the secret file of some service.
 ///
 /// With a service's name, the file decrypts that service only, until its next key change. To use it, restore it as
 /// DIR/keys/SERVICE, or name it as the service's `secret-file`.
@@ -92,6 +96,31 @@ fn secrets_of(config: &Config, service: &ServiceName) -> Result<Option<Secrets>,
 }
 
 fn export_recovery(to: &Path, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let Export { cluster, missing } = write_recovery_file(to, selection, output)?;
+    let value = json!({ "cluster": cluster, "file": to.to_string_lossy(), "missing": missing });
+    output.result(&value, |_| {
+        format!(
+            "{} and any one node's store restore cluster {cluster} with `snapctl recover`\n\
+             it decrypts every service: keep it secret, and away from the nodes",
+            to.display()
+        )
+    })?;
+    Ok(if missing.is_empty() { exit::SUCCESS } else { exit::PARTIAL })
+}
+
+/// A recovery file that has been written.
+pub(crate) struct Export {
+    cluster: String,
+    /// The services whose own secrets it lacks.
+    pub(crate) missing: Vec<ServiceName>,
+}
+
+/// Writes the recovery file of the selected node, and has the cluster record that.
+pub(crate) fn write_recovery_file(
+    to: &Path,
+    selection: &Selection,
+    output: &Output,
+) -> Result<Export, Failure> {
     let (_, settings) = selection.load_settings()?;
     let keys = settings.cluster_keys().map_err(|error| secret_failure(&error))?;
     if keys.secrets.is_none() {
@@ -100,9 +129,8 @@ fn export_recovery(to: &Path, selection: &Selection, output: &Output) -> Result<
     }
     let missing: Vec<_> =
         keys.services.iter().filter(|(_, own)| own.is_none()).map(|(name, _)| name.clone()).collect();
-    let text = RecoveryFile::of(&settings, keys)
-        .format()
-        .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
+    let file = RecoveryFile::of(&settings, keys);
+    let text = file.format().map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     write_new(to, &text)
         .map_err(|source| secret_failure(&SecretError::File { path: to.to_owned(), source }))?;
     for service in &missing {
@@ -110,22 +138,31 @@ fn export_recovery(to: &Path, selection: &Selection, output: &Output) -> Result<
             "warning: this node lacks the secret file of {service}, so the file cannot recover it"
         ));
     }
-    let value = json!({ "cluster": settings.cluster, "file": to.to_string_lossy(), "missing": missing });
-    output.result(&value, |_| {
-        format!(
-            "{} and any one node's store restore cluster {} with `snapctl recover`\n\
-             it decrypts every service: keep it secret, and away from the nodes",
-            to.display(),
-            settings.cluster
-        )
+    write_receipt(&settings.key_file, &file).map_err(|failure| {
+        let what = format!("{} is complete, but its export is not recorded: {}", to.display(), failure.error);
+        Failure::new(exit::PARTIAL, what)
     })?;
-    Ok(exit::SUCCESS)
+    let client = Client::new(settings.admin_socket.clone());
+    if client.is_listening() {
+        if let Err(failure) = client.post(routes::CHECK_EXPORT, &()) {
+            output.message(&format!("note: the other nodes learn of this export later: {}", failure.error));
+        }
+    }
+    Ok(Export { cluster: settings.cluster.clone(), missing })
+}
+
+/// Tells the node with this key file that the operator has a recovery file. The node may run as another user.
+pub(crate) fn write_receipt(key_file: &Path, file: &RecoveryFile) -> Result<(), Failure> {
+    let json = serde_json::to_vec(&file.exported());
+    let json = json.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
+    let path = std::path::absolute(Exported::receipt(key_file));
+    write_file(&path.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?, json.as_slice(), 0o644)
 }
 
 /// Durably writes a new private file. An incomplete one is removed, so that it is not taken for a backup.
 fn write_new(path: &Path, text: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    let written = file.write_all(text.as_bytes()).and_then(|()| finish_file(&file));
     written.inspect_err(|_| drop(fs::remove_file(path)))?;
     File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
 }

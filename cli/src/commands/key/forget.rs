@@ -23,7 +23,8 @@ use crate::target::Selection;
 /// is always kept. A standalone store (--store) does this automatically.
 ///
 /// If the cluster distributes the service's keys, run the command once, while all members are up. It keeps any secret
-/// that a snapshot on any of them needs. For a secret file, run it on every node; it considers only that node.
+/// that a snapshot on any of them needs. For a secret file, run it on every node; it considers only that node. A
+/// node with an archive first needs a recovery file that has both the old and the new secret.
 ///
 /// Example: snapctl key forget mail --config node-1/config.toml
 #[derive(Debug, Args)]
@@ -75,6 +76,7 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
         if service.is_none() {
             check_definitions(&config, &secrets)?;
         }
+        check_exported(selection)?;
         replace_secrets(&path, &secrets).map_err(|error| secret_failure(&error))?;
     }
     output.result(
@@ -115,13 +117,28 @@ fn in_cluster(service: &ServiceName, selection: &Selection, output: &Output) -> 
 /// Refuses to keep only the cluster secrets `kept` if a definition, and with it a service's key, needs another one.
 fn check_definitions(config: &Config, kept: &Secrets) -> Result<(), Failure> {
     let (before, after) = (stored(config)?, StoredDefinitions::read(&config.store, Some(kept))?);
-    match after.unreadable().difference(before.unreadable()).next() {
-        None => Ok(()),
-        Some(service) => {
-            Err(Failure::new(exit::USAGE, format!("the key of {service} still needs the old cluster secret"))
-                .with_hint("restart this node, so that it uses the new secret, and run the command again"))
+    let what = match after.unreadable().difference(before.unreadable()).next() {
+        Some(service) => format!("the key of {service} still needs the old cluster secret"),
+        None if after.unreadable_notes() > before.unreadable_notes() => {
+            "the records of exports and removals still need the old cluster secret".to_owned()
         }
+        None => return Ok(()),
+    };
+    Err(Failure::new(exit::USAGE, what)
+        .with_hint("restart this node, so that it uses the new secret, and run the command again"))
+}
+
+/// Refuses to forget a secret that archived snapshots may need, unless a recovery file has it beside the new one.
+fn check_exported(selection: &Selection) -> Result<(), Failure> {
+    let client = selection.client()?;
+    if client.get(routes::ARCHIVE)?.is_none() || client.post(routes::CHECK_EXPORT, &())? {
+        return Ok(());
     }
+    Err(Failure::new(
+        exit::USAGE,
+        "archived snapshots may need the old secret, and no current recovery file has it",
+    )
+    .with_hint("first run `snapctl key export --recovery --to FILE`"))
 }
 
 fn used(all: &[ServiceKeys]) -> BTreeSet<KeyId> {

@@ -1,7 +1,7 @@
 //! `snapctl key`: lists, rotates and backs up encryption keys.
 
 mod change;
-mod export;
+pub(super) mod export;
 mod forget;
 mod list;
 
@@ -72,7 +72,7 @@ fn secret_file(config: &Config, service: Option<&ServiceName>) -> Result<Option<
 }
 
 /// The definitions and keys in a node's store.
-fn stored(config: &Config) -> Result<StoredDefinitions, Failure> {
+pub(super) fn stored(config: &Config) -> Result<StoredDefinitions, Failure> {
     let secrets = config.secret_file.as_deref().map(load_secrets).transpose();
     Ok(StoredDefinitions::read(&config.store, secrets.map_err(|error| secret_failure(&error))?.as_ref())?)
 }

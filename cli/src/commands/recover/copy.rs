@@ -38,14 +38,19 @@ pub(super) fn find_store(path: &Path) -> Result<PathBuf, Failure> {
 
 /// Refuses the store of a running node, which locks this directory.
 pub(super) fn refuse_running(store: &Path) -> Result<(), Failure> {
-    let locked =
-        File::open(store.join("fragments")).map(|it| flock(&it, FlockOperation::NonBlockingLockShared));
-    if matches!(locked, Ok(Err(rustix::io::Errno::WOULDBLOCK))) {
-        return Err(Failure::new(exit::BUSY, format!("a node is running on {}", store.display())).with_hint(
-            "stop it first: recovery makes a separate cluster, which would run the same services",
-        ));
+    let path = store.join("fragments");
+    let directory = match File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened.map_err(failed("open", &path))?,
+    };
+    match flock(&directory, FlockOperation::NonBlockingLockShared) {
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            Err(Failure::new(exit::BUSY, format!("a node is running on {}", store.display())).with_hint(
+                "stop it first: recovery makes a separate cluster, which would run the same services",
+            ))
+        }
+        locked => locked.map_err(|error| failed("lock", &path)(error.into())),
     }
-    Ok(())
 }
 
 /// The directories, parents first, and the regular files below a directory, relative to it.

@@ -28,6 +28,7 @@ use sustain_proto::human::{decode_text, quoted_path};
 use sustain_store::error_chain;
 
 use super::archive::access::{Access, is_url, read_all, warn_of_damage};
+use super::key::export::write_receipt;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::install::{
@@ -394,6 +395,7 @@ fn write_secrets(directory: &Path, file: &RecoveryFile, details: Details) -> Res
             save_secrets(&path, secrets).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
         }
     }
+    write_receipt(&directory.join(IDENTITY[0]), file)?;
     let Details { name, address, domain, priority } = details;
     Ok(NodeConfig { name, id: key.node_id(), address, priority, domain })
 }

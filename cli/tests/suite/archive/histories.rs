@@ -11,7 +11,7 @@ use crate::command_failover::example;
 use crate::definitions::{count_up_to, create};
 use crate::layouts::in_namespaces;
 use crate::recovery::{export, recover_with};
-use crate::support::{Bench, files_below, flip};
+use crate::support::{Bench, files_below, flip, snapctl};
 
 /// A cluster with the service `counter`, its recovery file, and a folder for an archive.
 pub(super) struct Home {
@@ -95,7 +95,9 @@ fn a_recovered_cluster_inherits_the_retention_and_deletes_none_of_the_history() 
     let lower = ["set", "--keep-last=1", "--keep-hourly=0", "--keep-daily=0"];
     let expiring = archive(&next, 0, &[&lower[..], &["--dry-run"]].concat())["expiring"].take();
     assert_eq!(archive(&next, 0, &["set"])["keep_last"], 90);
-    let (_, said) = attempt(&next, 0, &[&["archive"], &lower[..]].concat());
+    assert_eq!(attempt(&next, 0, &[&["archive"], &lower[..]].concat()).0, 2, "nobody has agreed");
+    assert_eq!(archive(&next, 0, &["set"])["keep_last"], 90);
+    let (_, said) = attempt(&next, 0, &[&["archive"], &lower[..], &["--yes"]].concat());
     let count = count_and_upload(&next);
     let after = home.snapshots();
     assert_ne!(expiring, json!([]));
@@ -204,22 +206,24 @@ fn an_operator_removes_a_pinned_snapshot_and_a_deleted_service_but_nothing_curre
     fs::write(&record, "damaged").unwrap();
     assert_eq!(prune("--directory", &directory), 13);
     fs::write(&record, intact).unwrap();
+    assert_eq!(prune("--directory", &directory), 2, "it can still be undeleted");
+    let mut elsewhere = snapctl();
+    elsewhere.args(["archive", "prune", &home.folder, "--directory", &directory, "--yes"]);
+    assert_eq!(elsewhere.output().unwrap().status.code(), Some(2), "a machine that is no node must wait");
     home.cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
     assert_eq!(prune("--directory", &directory), 2, "the archive does not know of the undeletion yet");
+    // An increment that times out while the service starts would be delivered later.
+    home.cluster.wait("a response", || home.cluster.ask(0, "/peek"));
+    let count = count_and_upload(&home.cluster);
+    assert_eq!(home.recover().1, count);
 
-    home.cluster.try_at(0, &["service", "delete", "counter", "--yes"]).unwrap();
+    home.cluster.try_at(0, &["service", "delete", "counter", "--purge", "--yes"]).unwrap();
     home.cluster.wait("the removal", || {
         attempt(&home.cluster, 0, &["archive", "run"]);
         (prune("--directory", &directory) == 0).then_some(())
     });
     attempt(&home.cluster, 0, &["archive", "run"]);
     assert_eq!(files_below(&home.bench.path("archive").join(&directory)).len(), 0);
-
-    home.cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
-    // An increment that times out while the service starts would be delivered later.
-    home.cluster.wait("a response", || home.cluster.ask(0, "/peek"));
-    let count = count_and_upload(&home.cluster);
-    assert_eq!(home.recover().1, count);
 }
 
 #[test]
@@ -373,6 +377,7 @@ fn the_directory_of_a_former_key_goes_only_while_its_replacement_is_intact() {
             .clone()
     };
     cluster.wait("the node", || cluster.status(0));
+    export(&cluster, &bench.path("recovery"));
     archive(&cluster, 0, &["set", folder.to_str().unwrap()]);
     let old = push(&cluster, "old");
     cluster.try_at(0, &["key", "change"]).unwrap();
@@ -381,7 +386,6 @@ fn the_directory_of_a_former_key_goes_only_while_its_replacement_is_intact() {
     cluster.wait("the node", || cluster.status(0));
     let new = push(&cluster, "new");
     assert_ne!(old, new);
-    archive(&cluster, 0, &["off"]);
     let location = folder.to_str().unwrap();
     let prune = |directory: &Value| {
         attempt(
@@ -391,11 +395,19 @@ fn the_directory_of_a_former_key_goes_only_while_its_replacement_is_intact() {
         )
         .0
     };
+    assert_eq!(prune(&old), 2, "the recovery file lacks the new secret");
+    export(&cluster, &bench.path("new recovery"));
+    archive(&cluster, 0, &["run"]);
+    archive(&cluster, 0, &["off"]);
     assert_eq!(prune(&new), 2);
     let packs = folder.join(new.as_str().unwrap()).join("packs");
     fs::rename(&packs, bench.path("packs")).unwrap();
     assert_eq!(prune(&old), 2);
     fs::rename(bench.path("packs"), &packs).unwrap();
+    let largest = files_below(&packs).into_iter().max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    flip(&largest);
+    assert_eq!(prune(&old), 13);
+    flip(&largest);
     cluster.wait("the lease", || (prune(&old) == 0).then_some(()));
     archive(&cluster, 0, &["verify", location]);
 }

@@ -47,7 +47,7 @@ fn a_node_cannot_erase_the_history_and_another_machine_prunes_it() {
         });
         archive(&site.cluster, 0, &["set", LOCATION, &endpoint, &credentials]);
         assert_eq!(proxy.requests(Treatment::Refuse(400, "MissingContentMD5")).len(), 1);
-        archive(&site.cluster, 0, &["set", "--keep-last=1", "--keep-hourly=0", "--keep-daily=0"]);
+        archive(&site.cluster, 0, &["set", "--keep-last=1", "--keep-hourly=0", "--keep-daily=0", "--yes"]);
         for round in 0..3 {
             site.bench.write("state", &noise(round, 1 << 20));
             site.push();

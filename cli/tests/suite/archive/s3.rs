@@ -48,7 +48,7 @@ impl Site {
         archive(
             &self.cluster,
             0,
-            &["set", LOCATION, &endpoint, &credentials, "--keep-hourly=0", "--keep-daily=0"],
+            &["set", LOCATION, &endpoint, &credentials, "--keep-hourly=0", "--keep-daily=0", "--yes"],
         );
     }
 
@@ -161,6 +161,8 @@ fn an_upload_resumes_after_kills_and_a_later_one_sends_only_the_new_packs() {
 fn resumes_a_killed_download(site: &mut Site, proxy: &Proxy) {
     let is_pack_download = |line: &str| line.starts_with("GET") && line.contains("/packs/");
     let mut packs = 0;
+    // The uploads have read packs too.
+    let earlier = proxy.requests(Treatment::Pass).len();
     proxy.set_rule(move |line| {
         packs += usize::from(is_pack_download(line));
         if packs > 3 { Treatment::Hang } else { Treatment::Pass }
@@ -180,7 +182,7 @@ fn resumes_a_killed_download(site: &mut Site, proxy: &Proxy) {
     let file = site.bench.path("recovery");
     let (code, output) = recover_with(&site.cluster, 0, &file, LOCATION.as_ref(), &[&endpoint, &credentials]);
     assert!(code == Some(0) && !home.join("store.downloads").exists(), "{output}");
-    let mut packs = proxy.requests(Treatment::Pass);
+    let mut packs = proxy.requests(Treatment::Pass).split_off(earlier);
     packs.retain(|line| is_pack_download(line));
     assert!(packs.len() > 4 && BTreeSet::from_iter(&packs).len() == packs.len(), "{packs:?}");
     site.gather();
@@ -278,7 +280,7 @@ fn paged_listings_damage_and_a_full_bucket_cost_no_kept_snapshot() {
         site.server.set_full(true);
         site.bench.write("state", &noise(3, 2 << 20));
         site.push();
-        archive(&site.cluster, 0, &["set", "--keep-last", "1"]);
+        archive(&site.cluster, 0, &["set", "--keep-last", "1", "--yes"]);
         let (code, output) = attempt(&site.cluster, 0, &["archive", "run"]);
         assert!(code == 1 && output.contains("has space"), "{output}");
         assert_eq!(archive(&site.cluster, 0, &["verify"])["snapshots"], 1, "a lower retention makes room");

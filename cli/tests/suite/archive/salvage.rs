@@ -8,16 +8,16 @@ use serde_json::{Value, json};
 use super::histories::{Home, count_and_upload, start_recovered};
 use super::{archive, burn_down};
 use crate::cluster::Cluster;
-use crate::recovery::recover_with;
+use crate::recovery::{export, recover_with};
 use crate::support::{files_below, flip};
 
-fn push(cluster: &Cluster, service: &str, file: &Path) {
+pub(super) fn push(cluster: &Cluster, service: &str, file: &Path) {
     let region = format!("state={}", file.display());
     cluster.wait("a push", || cluster.at(0, &["push", service, "--region", &region]));
 }
 
 /// The files of one kind in the series of a service.
-fn objects(home: &Home, service: &str, kind: &str) -> Vec<PathBuf> {
+pub(super) fn objects(home: &Home, service: &str, kind: &str) -> Vec<PathBuf> {
     let mut all = files_below(home.folder.as_ref());
     all.retain(|file| {
         file.to_str().unwrap().contains(&format!("/{service}.")) && file.iter().any(|it| it == kind)
@@ -39,6 +39,7 @@ fn damage_and_other_clusters_cost_only_their_own_services() {
     push(&home.cluster, "files", &file);
     archive(&home.cluster, 0, &["set", &home.folder]);
     let trial = Cluster::start(1, &[]);
+    export(&trial, &home.bench.path("trial recovery"));
     for service in ["files", "trial"] {
         push(&trial, service, &file);
     }

@@ -13,6 +13,7 @@ use crate::counter::operator::{DELETION, Operator, POWER, TO_ASYNC, TO_SYNC, UPK
 use crate::counter::{Counter, PORT, SERVICE, SYNC, TIMEOUT};
 use crate::fake_vm::{self, Handicap};
 use crate::layouts::{WITNESS, join, started};
+use crate::recovery::export;
 use crate::support::{guest, run_of};
 
 const FRESH: usize = 0;
@@ -260,6 +261,7 @@ fn expect_warnings(counter: &Counter, age_min: Duration) {
 fn every_write_that_returns_after_an_accepted_loss_is_in_a_conflict() {
     let directory = tempfile::tempdir().unwrap();
     let mut counter = Counter::with_stale_pc(|counter| {
+        export(counter, &counter.directory().join("recovery"));
         for node in [FRESH, STALE] {
             counter.try_at(node, &["archive", "set", directory.path().to_str().unwrap()]).unwrap();
             counter.try_at(node, &["archive", "run"]).unwrap();

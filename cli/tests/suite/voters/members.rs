@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
 use sustain_testkit::timed::time_max;
 
 use super::on_pcs;
@@ -50,7 +51,11 @@ fn the_service_keeps_answering_while_its_primary_is_removed() {
     for remaining in [3, 2] {
         let primary = counter.primary();
         let standbys = counter.standbys();
-        counter.until("a healthy service", || counter.at(standbys[0], &["status", "--check"]));
+        counter.until("a healthy service", || {
+            let problems = counter.status(standbys[0])?["problems"].take();
+            let is_about_keys = |it: &Value| it.as_str().unwrap().starts_with("the removed node");
+            problems.as_array()?.iter().all(is_about_keys).then_some(())
+        });
         let load = counter.load(&standbys);
         let began = Instant::now();
         let removed = counter.try_at(standbys[0], &["remove", &name(primary), "--yes"]);

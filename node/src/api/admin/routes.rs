@@ -122,6 +122,8 @@ routes! {
     CHANGE_KEY: Post<ServiceCall, KeyChange> = "/v1/keys/change";
     /// Removes the unused keys of a created service.
     FORGET_KEYS: Post<ServiceCall, KeysForgotten> = "/v1/keys/forget";
+    /// Records the last export of a recovery file, and tells whether some exported file is current.
+    CHECK_EXPORT: Post<(), bool> = "/v1/keys/exported";
     /// Issues a single-use join token.
     INVITE: Post<InviteCall, Warned<Invited>> = "/v1/invite";
     /// Issues a single-use join token for a witness.

@@ -1,4 +1,4 @@
-//! The routes that list the keys, and rotate those that the cluster distributes.
+//! The routes that list the keys, record their exports, and rotate those that the cluster distributes.
 
 use std::sync::Arc;
 
@@ -16,6 +16,15 @@ pub(super) fn register(handlers: &mut Handlers) {
     handlers.get(routes::KEYS, list);
     handlers.post(routes::CHANGE_KEY, change);
     handlers.post(routes::FORGET_KEYS, forget);
+    handlers.post(routes::CHECK_EXPORT, |state, ()| check_export(state));
+}
+
+/// Returns once the reachable members know of the export.
+async fn check_export(state: Arc<AdminState>) -> Result<bool, Failure> {
+    let recording = state.clone();
+    blocking(move || Ok(recording.definitions.record_export(&recording.config)?)).await?;
+    state.definitions.refresh().await;
+    blocking(move || Ok(state.definitions.has_recovery_file(&state.config)?)).await
 }
 
 async fn change(state: Arc<AdminState>, call: ServiceCall) -> Result<KeyChange, Failure> {

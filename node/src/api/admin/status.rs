@@ -63,11 +63,10 @@ pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>)
     let assessed: Vec<_> =
         samples.iter().map(|(name, sample)| monitor::assess(name, sample.as_ref())).collect();
     let mut problems: Vec<String> = assessed.iter().flat_map(|service| service.problems()).collect();
-    for concern in
-        monitor::node_concerns(state, keeping.as_ref(), &scrub.bad, &samples.keys().collect::<Vec<_>>())
-    {
-        problems.extend(concern.problem().map(str::to_owned));
-    }
+    let mut concerns =
+        monitor::node_concerns(state, keeping.as_ref(), &scrub.bad, &samples.keys().collect::<Vec<_>>());
+    concerns.extend(monitor::key_concerns(state).await.into_iter().map(Into::into));
+    problems.extend(concerns.iter().filter_map(|concern| concern.problem()).map(str::to_owned));
     let node = NodeReport {
         cluster: state.config.cluster.clone(),
         name: state.config.name.clone(),

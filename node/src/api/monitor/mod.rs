@@ -1,7 +1,7 @@
 //! Samples this node's services, for the status page, the health endpoints and notifications.
 //!
 //! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file,
-//! `node_concerns`, `overview`, `restore_points` and `transfers` is logic.
+//! `key_concerns`, `node_concerns`, `overview`, `restore_points` and `transfers` is logic.
 
 mod alarm;
 mod board;
@@ -9,6 +9,7 @@ mod concern;
 pub(crate) mod cost;
 pub(crate) mod graph;
 pub(crate) mod history;
+mod key_concerns;
 mod node_concerns;
 pub(crate) mod overview;
 pub(crate) mod restore_points;
@@ -34,7 +35,9 @@ use tokio_util::sync::CancellationToken;
 pub use self::board::Failover;
 pub(crate) use self::board::{Board, Notification, Tracked};
 use self::board::{Now, STALE_MS};
+use self::concern::Concern;
 pub use self::concern::Finding;
+pub(crate) use self::key_concerns::key_concerns;
 pub(crate) use self::node_concerns::node_concerns;
 pub(crate) use self::sample::Sample;
 pub use self::transfers::Transfer;
@@ -85,7 +88,14 @@ impl Monitor {
 /// Samples and notifies until cancelled.
 pub(crate) async fn run(state: Arc<AdminState>, cancel: CancellationToken) {
     let (queue, delivery) = notify::start(state.clone());
-    let work = async { tokio::join!(watch_services(&state, queue), watch_node(&state), delivery) };
+    let work = async {
+        tokio::join!(
+            watch_services(&state, queue),
+            watch_node(&state),
+            key_concerns::record(&state),
+            delivery
+        )
+    };
     cancel.run_until_cancelled(work).await;
 }
 
@@ -158,7 +168,9 @@ async fn watch_node(state: &AdminState) {
         let bad = tokio::task::spawn_blocking(move || store.bad_packs()).await.unwrap_or_default();
         let (services, transfers) = (state.services(), transfers(state, Some(&keeping)).await);
         let assessed: Vec<_> = services.iter().map(ServiceHandle::name).collect();
-        let findings = concern::findings(&node_concerns(state, Some(&keeping), &bad, &assessed));
+        let mut concerns = node_concerns(state, Some(&keeping), &bad, &assessed);
+        concerns.extend(key_concerns(state).await.into_iter().map(Concern::from));
+        let findings = concern::findings(&concerns);
         let stored = keeping.newest.into_iter().map(|newest| newest.level.service);
         let is_deleted = |name: &_| state.definitions.get(name).is_some_and(|it| it.state != State::Active);
         let stored = stored

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
-use sustain_proto::{CodecError, NodeId, Signature, bounded};
+use sustain_proto::{CodecError, KeyId, NodeId, Signature, bounded};
 use sustain_store::{Secret, Secrets};
 
 use super::fact::{Authority, Checked, Fact, Hash, Revision};
@@ -22,6 +22,7 @@ pub(crate) struct Signer {
     secret: Secret,
     pair: Ed25519KeyPair,
     pub(crate) authority: Authority,
+    pub(crate) key_id: KeyId,
 }
 
 impl Signer {
@@ -36,7 +37,7 @@ impl Signer {
         // Neither step fails for a seed of 32 bytes.
         let pair = Ed25519KeyPair::from_seed_unchecked(&secret.derive(SIGNING_CONTEXT)).ok()?;
         let authority = Authority(pair.public_key().as_ref().try_into().ok()?);
-        Some(Self { secret: secret.clone(), pair, authority })
+        Some(Self { secret: secret.clone(), pair, authority, key_id: secret.id() })
     }
 
     /// Signs a revision, and attaches `secrets` in encrypted form. Every node produces the same bytes.

@@ -4,6 +4,7 @@ pub(super) mod authority;
 pub(super) mod fact;
 pub(super) mod ledger;
 pub(super) mod message;
+pub(super) mod notes;
 pub(super) mod revise;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use sustain_store::Secret;
 use super::authority::{Signer, unwrap};
 use super::fact::{Checked, Clock, Content, Key, KeyStage, Revision, ServiceId, Settings, Stage};
 use super::ledger::Ledger;
+use super::notes;
 use super::view::{Definition, KeyRing, State, Target, View, all_key_ids, winner};
 use crate::definitions::error::DefinitionError;
 use crate::definitions::limits;
@@ -60,6 +61,23 @@ impl Author<'_> {
         let mut facts = self.sign(id, Content::Keys(vec![key]), &[secret])?;
         facts.extend(self.sign(id, Content::Settings(settings), &[])?);
         Ok(facts)
+    }
+
+    /// Signs a note, unless it exists.
+    pub(crate) fn note(&self, text: String) -> Result<Facts, DefinitionError> {
+        let id = notes::id_of(&text);
+        if !self.ledger.heads(self.name, id).is_empty() {
+            return Ok(Vec::new());
+        }
+        let settings = Settings {
+            stage: Stage::Active,
+            text,
+            creator: self.node,
+            created_ms: self.now_ms,
+            version: 1,
+            agreed: 0,
+        };
+        self.sign(id, Content::Settings(settings), &[])
     }
 
     /// The definition that `target` names, if it is still the current one.

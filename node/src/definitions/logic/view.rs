@@ -232,6 +232,12 @@ impl View {
         view
     }
 
+    /// The services of this name that are known to have been deleted, purged or outranked.
+    pub(crate) fn ended(&self) -> impl Iterator<Item = ServiceId> {
+        let deleted = self.definition.iter().filter(|it| it.state != State::Active).map(|it| it.id);
+        deleted.chain(self.purged.keys().chain(self.rivals.keys()).copied())
+    }
+
     /// The id under which the keys of [`View::ring`] are recorded.
     pub(crate) fn ring_id(&self) -> ServiceId {
         self.definition.as_ref().map_or(ServiceId::CONFIGURED, |definition| definition.id)

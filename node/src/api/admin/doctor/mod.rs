@@ -14,6 +14,7 @@ use std::sync::Arc;
 use super::dispatch::Handlers;
 use super::routes;
 use super::state::AdminState;
+use crate::api::monitor::key_concerns;
 use crate::config::NodeSettings;
 use crate::failure::Failure;
 
@@ -25,9 +26,14 @@ pub(super) fn register(handlers: &mut Handlers) {
 
 async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
     let config = state.current_config();
+    let keys = key_concerns(&state).await;
     let facts = running::facts(state).await?;
     let mut findings = findings_of(&facts, Some(&config));
     findings.extend(lan::examine(&config, facts.peers.as_deref().unwrap_or_default()));
+    for concern in keys {
+        let finding = if concern.fails_check() { Finding::failure } else { Finding::warning };
+        findings.push(finding("keys", concern.what, concern.step));
+    }
     Ok(findings)
 }
 
