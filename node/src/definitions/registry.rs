@@ -251,7 +251,6 @@ impl Definitions {
     }
 
     /// Whether a peer has said that it has no cluster secret.
-    #[allow(dead_code)]
     pub(crate) fn lacks_secret(&self, peer: NodeId) -> bool {
         self.0.known.lock().peers.get(&peer).is_some_and(|it| it.lacks_secret)
     }

@@ -51,7 +51,7 @@ fn peer_table(peers: &[PeerReport], detail: Detail) -> Vec<String> {
     table_lines(&rows)
 }
 
-fn peer_row(PeerReport { view: peer, path, drained }: &PeerReport) -> Vec<String> {
+fn peer_row(PeerReport { view: peer, path, drained, .. }: &PeerReport) -> Vec<String> {
     let is_at_listed_address = path.path_address.as_ref() == Some(&peer.address);
     let path = if is_at_listed_address { Some("direct".to_owned()) } else { path.describe() };
     let state = if peer.reachable {
@@ -146,8 +146,13 @@ mod tests {
     fn lost_nodes_are_listed_with_their_downtime() {
         let mut path = PeerPath::default();
         path.relay = Some("shed".to_owned());
-        let attic = PeerReport { view: peer("attic", true), path, drained: false };
-        let cellar = PeerReport { view: peer("cellar", false), path: PeerPath::default(), drained: false };
+        let attic = PeerReport { view: peer("attic", true), path, drained: false, granted_ports: None };
+        let cellar = PeerReport {
+            view: peer("cellar", false),
+            path: PeerPath::default(),
+            drained: false,
+            granted_ports: None,
+        };
         let lines = peer_table(&[attic, cellar], Detail::Brief);
         assert!(lines[1].ends_with("relayed by shed") && !lines[1].contains("lost"), "{lines:?}");
         assert!(lines[2].starts_with("cellar") && lines[2].contains("lost for 1 m 5 s"), "{lines:?}");

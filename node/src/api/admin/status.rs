@@ -134,7 +134,8 @@ fn peer_reports(state: &AdminState) -> Vec<PeerReport> {
     let paths = peer_paths(cluster, peers.iter().map(|status| status.peer.id));
     let report = |(peer, path): (PeerStatus, _)| {
         let drained = state.hosting.was_drained(&peer.peer.id);
-        PeerReport { view: view(peer), path, drained }
+        let granted_ports = peer.granted_ports.clone();
+        PeerReport { view: view(peer), path, drained, granted_ports }
     };
     peers.into_iter().zip(paths).map(report).collect()
 }
