@@ -213,7 +213,7 @@ mod tests {
         let config =
             Config::new("at home".to_owned(), "lost".to_owned(), vec![node("lost", "192.0.2.1:7411")]);
         let service = "[[services]]\nname = 'mail'\nfirst-server = 'lost'\nsecret-file = 'mail.secret'\n\
-                       minority-takeover = false\n\
+                       defaults = '0.4'\nminority-takeover = false\n\
                        [[services.udp-forwards]]\nlisten = '192.0.2.1:53'\nguest-port = 53\n\
                        [[services.forwards]]\nlisten = '192.0.2.1:25'\nguest-port = 25\n\
                        [[services.forwards]]\nlisten = '127.0.0.1:22'\nguest-port = 22\n\
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(ports, ["198.51.100.7:25", "127.0.0.1:22"]);
         assert_eq!(mail.udp_forwards()[0].listen.to_string(), "198.51.100.7:53");
         assert_eq!(mail.secret_file.as_deref(), Some(Path::new("/new/mail.service.secret")));
-        assert!(mail.hardware.cold_boot && !mail.minority_takeover());
+        assert!(mail.hardware.cold_boot == Some(true) && !mail.minority_takeover());
     }
 
     proptest! {

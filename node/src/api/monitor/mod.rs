@@ -113,6 +113,11 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<S
         })
         .collect();
     let mut samples: BTreeMap<_, _> = asked.join_all().await.into_iter().collect();
+    for (service, sample) in &mut samples {
+        if let Some(sample) = sample {
+            sample.is_async_unasked = state.settings_of(service).is_some_and(|it| it.is_async_unasked);
+        }
+    }
     for (service, what) in state.node_problems() {
         if let Some(Some(Sample { vitals, .. })) = samples.get_mut(&service) {
             vitals.unapplied.push(what);

@@ -17,6 +17,8 @@ pub(crate) struct Sample {
     pub(super) log: Option<LogTotals>,
     /// The log protects only what the guest has synced.
     pub(crate) is_disk_only: bool,
+    /// Nobody has asked for asynchronous mode, and no other setting requires it.
+    pub(super) is_async_unasked: bool,
 }
 
 /// The voters of a synchronous service.
@@ -60,6 +62,7 @@ impl Sample {
             quorum: Some(quorum),
             log: log.map(LogTotals::from),
             is_disk_only: false,
+            is_async_unasked: false,
         }
     }
 
@@ -86,7 +89,7 @@ impl Sample {
 
 impl From<Vitals> for Sample {
     fn from(vitals: Vitals) -> Self {
-        Self { vitals, quorum: None, log: None, is_disk_only: false }
+        Self { vitals, quorum: None, log: None, is_disk_only: false, is_async_unasked: false }
     }
 }
 

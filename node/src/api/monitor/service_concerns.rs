@@ -173,6 +173,9 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Ve
         let what = format!("The other nodes lack the memory to take over all services of {primary}.");
         all.push(risk(what, "Move, shrink or stop a service, or add memory.").command("snapctl doctor"));
     }
+    if vitals.is_async_unasked {
+        all.push(async_unasked(vitals));
+    }
     let is_so = |symptom: Symptom| conditions.has(symptom) || vitals.local.has(symptom);
     // Only one primary of a synchronous service can commit its output.
     if is_so(Symptom::Rival) && !vitals.has_log() {
@@ -188,6 +191,20 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Ve
         all.push(risk("Two machines use the same node key.", next).command("snapctl status"));
     }
     all
+}
+
+/// The service has kept the mode that an earlier release chose for it, or that a removed setting required.
+fn async_unasked(vitals: &Sample) -> Concern {
+    let what =
+        "It is asynchronous although nobody has asked for that, so a failure loses acknowledged writes.";
+    if vitals.is_created {
+        let command = format!("snapctl service set {} --durability sync", vitals.service);
+        risk(what, "Confirm that with `--durability async`, or change it:").command(command)
+    } else {
+        let next = "Set `durability` to \"sync\", or to \"async\" to confirm it, for the service in each node's \
+                    configuration file, and restart the nodes.";
+        risk(what, next)
+    }
 }
 
 /// The primary reaches no node outside its site.
