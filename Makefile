@@ -247,7 +247,7 @@ test-disk: setup-disks ## Test disk mode, and the guest's disk with 200 kills un
 
 .PHONY: test-library
 test-library: setup-disks ## Fill file systems of 10 GiB with 8 GiB of a guest's data, through kills and a recovery (needs 50 GiB)
-	$(SLOW) --test suite --no-capture -E 'test(/^disk_mode::library::/)'
+	$(SLOW) --test suite --no-capture -E 'test(/^disk_mode::library::/) - test(/saved_by_the_release/)'
 
 .PHONY: setup-connections
 setup-connections: guest-db
@@ -270,9 +270,9 @@ test-dns: setup ## Test the DNS hook with BIND, the DNS server with Unbound, and
 
 .PHONY: test-archive
 test-archive: setup ## Test the archive on SeaweedFS, and read a snapshot's LVM, XFS and btrfs as the manual says
-	dev/scripts/setup-packages curl:curl rclone:rclone guestfish:guestfish libguestfs-xfs:/usr/share/doc/libguestfs-xfs \
+	dev/scripts/setup-packages curl:curl rclone:rclone fuse3:fusermount3 guestfish:guestfish libguestfs-xfs:/usr/share/doc/libguestfs-xfs \
 		linux-image-cloud-amd64:/usr/share/doc/linux-image-cloud-amd64
-	$(WITH_SEAWEEDFS) $(SLOW) --test suite -E 'test(/^(archive::(s3|locked)|disk_files)::/)'
+	$(WITH_SEAWEEDFS) $(SLOW) --test suite -E 'test(/^(archive::(s3|locked|damage)|disk_files)::/)'
 
 .PHONY: test-page
 test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool

@@ -13,6 +13,7 @@ mod definitions;
 mod disk_mode;
 mod files;
 mod histories;
+mod key_steps;
 mod store;
 mod surface;
 

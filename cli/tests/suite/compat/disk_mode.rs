@@ -23,7 +23,7 @@ use crate::archive::burn_down;
 use crate::cluster::Cluster;
 use crate::disk_files::shell;
 use crate::recovery::recover_with;
-use crate::support::{Bench, noise, run_of};
+use crate::support::{Bench, files_below, noise, run_of};
 use crate::upgrade::released_snapctl;
 use crate::upgrade::synchronous::{SERVICE, planned, settled_snapshot, wait_for_voters};
 
@@ -32,11 +32,14 @@ const FILES: &str = "disk-mode.tar.gz";
 
 /// A GET of a route that takes only POST is answered with 405, and that of an unknown route with 404.
 const ADMIN_ROUTES: &str = "allowed save services/gc services/common-cpu drain drain/progress undrain \
-    invite/public-entry archive/change archive/drill";
+    invite/public-entry archive/change archive/drill hosts access/input";
 
 /// The file system fills the first half of the disk. The second half is free for the recorder's writes.
 const DISK: &str = "mkdir -p root/etc; echo web >root/etc/hostname
     mke2fs -qF -text4 -L root -d root disk 2M; truncate -s 4M disk";
+
+/// Five whole chunks. From log format 3 on, a cut with four begins a pack.
+const SEALED_BYTES: usize = 320 << 10;
 
 /// What the boot sector writes to the serial console.
 const BOOT_MARK: &str = "~";
@@ -84,6 +87,22 @@ impl Service {
         self.surface.run_successfully(line, &mut command)
     }
 
+    /// Writes whole chunks until a voter has begun a pack of them. The first cuts may be too small for that.
+    fn write_sealed(&self, offset: &str, first_seed: u64) {
+        let directory = self.cluster.config(1).with_file_name("store").join("logs/counter.packs");
+        let packs = || if directory.exists() { files_below(&directory) } else { Vec::new() };
+        let before = packs();
+        for seed in first_seed..first_seed + 8 {
+            self.bench.write("bulk", &noise(seed, SEALED_BYTES));
+            self.write(&format!("write -s bulk {offset} {SEALED_BYTES}"));
+            wait_for_voters(&self.cluster);
+            if packs().iter().any(|pack| !before.contains(pack)) {
+                return;
+            }
+        }
+        panic!("no chunk was sealed\n{}", self.cluster.logs());
+    }
+
     /// Applies a command of `qemu-io` to the guest's disk and to the image that it was created from.
     fn write(&self, command: &str) {
         let socket = self.cluster.config(0).with_file_name("run").join(SERVICE).join("disk/nbd.sock");
@@ -111,6 +130,7 @@ fn observe(program: &Path) -> Surface {
         "pin counter@latest --name p",
         "export counter@p --to exported.raw",
         "gc counter",
+        "key export --recovery --to recovery",
         "archive set ./archive",
     ] {
         service.run(line);
@@ -211,6 +231,10 @@ fn record_the_files() {
     let mut service = Service::create(planned(&released_snapctl()));
     service.bench.write("noise", &noise(1, 140_000));
     service.write("write -s noise 2M 140000");
+    let seals = Release::selected().log >= 3;
+    if seals {
+        service.write_sealed("2304K", 100);
+    }
     for line in
         ["key export --recovery --to recovery", "key export counter --to key", "archive set ./archive"]
     {
@@ -222,12 +246,15 @@ fn record_the_files() {
     let snapshot = settled_snapshot(&service.cluster, 3);
     fs::copy(service.bench.path("disk"), service.bench.path("snapshot.raw")).unwrap();
 
-    // The tail has a small change, new chunks, a copy of stored data, and zeros.
+    // The tail has a small change, new chunks, a copy of stored data, zeros, and a piece of a pack.
     service.bench.write("more", &noise(2, 70_000));
     for command in
         ["write -P 7 2097664 512", "write -s more 3M 70000", "write -s noise 3584K 64K", "write -z 2112K 8K"]
     {
         service.write(command);
+    }
+    if seals {
+        service.write_sealed("2624K", 200);
     }
     wait_for_voters(&service.cluster);
     let Service { mut cluster, bench, .. } = service;
@@ -244,10 +271,16 @@ fn record_the_files() {
     bench.write("facts.json", facts.to_string().as_bytes());
     fs::rename(bench.path("disk"), bench.path("tail.raw")).unwrap();
     fs::copy(store.join("logs/counter.log"), bench.path("counter.log")).unwrap();
+    let mut files =
+        vec!["store", "counter.log", "facts.json", "archive", "recovery", "snapshot.raw", "tail.raw"];
+    if seals {
+        let packs = store.join("logs/counter.packs");
+        output(Command::new("cp").arg("-a").arg(packs).arg(bench.path(""))).unwrap();
+        files.push("counter.packs");
+    }
     fs::remove_dir_all(store.join("logs")).unwrap();
     output(Command::new("cp").arg("-a").arg(store).arg(bench.store())).unwrap();
     fs::create_dir_all(bench.store().join("keys")).unwrap();
     fs::copy(bench.path("key"), bench.store().join("keys/counter")).unwrap();
-    let files = ["store", "counter.log", "facts.json", "archive", "recovery", "snapshot.raw", "tail.raw"];
     Release::selected().pack(FILES, &bench.path(""), &files);
 }

@@ -16,6 +16,8 @@ use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use sustain_proto::VersionedManifest;
+use sustain_proto::internal::needed_keys;
 
 use super::client::Client;
 use crate::archive::burn_down;
@@ -26,7 +28,8 @@ use crate::faults::processes::kill_disk_servers;
 use crate::faults::testbed::move_to_disk;
 use crate::layouts::in_namespaces;
 use crate::recovery::recover_with;
-use crate::support::Bench;
+use crate::support::{Bench, PROGRAM};
+use crate::upgrade::released_snapctl;
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4_096;
@@ -85,6 +88,10 @@ impl Library {
         if let Some(program) = std::env::var_os("SUSTAIN_BENCH_SNAPCTL") {
             cluster.programs.fill(program.into());
         }
+        Self::start_on(cluster, file_system_bytes, data_bytes)
+    }
+
+    fn start_on(mut cluster: Cluster, file_system_bytes: u64, data_bytes: u64) -> Self {
         let disks: Vec<Disk> = (0..3).map(|node| mount(&cluster, node, file_system_bytes)).collect();
         (0..).zip(&disks).for_each(|(node, disk)| spawn(&mut cluster, disk, node));
         let size = format!("--disk-size={}M", data_bytes / MIB + 1);
@@ -210,6 +217,20 @@ impl Library {
 
     fn change_key(&mut self) {
         self.run(&["key", "change", SERVICE]);
+        self.forget_old_key();
+    }
+
+    /// Whether the primary's store has a snapshot from the middle of a key change in steps.
+    fn has_half_changed_key(&self) -> bool {
+        let manifests = self.disks[self.counter.primary()].outside_path().join("store/manifests");
+        let needs_two_keys = |entry: fs::DirEntry| {
+            let (_, manifest) = VersionedManifest::decode(&fs::read(entry.path()).ok()?).ok()?;
+            Some(needed_keys(&manifest).len() == 2)
+        };
+        fs::read_dir(manifests).unwrap().flatten().filter_map(needs_two_keys).any(|is_half| is_half)
+    }
+
+    fn forget_old_key(&self) {
         let deadline = Instant::now() + Duration::from_secs(120 + self.file_system_bytes / (10 * MIB));
         while !self.run(&["key", "forget", SERVICE])["forgotten"][0].is_string() {
             assert!(Instant::now() < deadline, "the old key is still in use\n{}", self.counter.logs());
@@ -275,6 +296,28 @@ fn guest_data_fits_into_less_than_twice_its_size() {
 }
 
 #[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn guest_saved_by_the_release_keeps_an_evicted_disk_and_completes_its_key_change() {
+    in_namespaces(|| {
+        let cluster = Cluster::planned_with(&released_snapctl(), &std::env::temp_dir(), 3, &[]);
+        let mut library = Library::start_on(cluster, 960 * MIB, 480 * MIB);
+        library.write_all(Library::files);
+        assert!(space(&library.run_directory(0)) < 400 * MIB, "nothing was evicted");
+        library.run(&["key", "change", SERVICE]);
+        library.counter.until("a step of the key change", || library.has_half_changed_key().then_some(()));
+        library.counter.kill_all(&[0, 1, 2]);
+
+        library.counter.programs.fill(PROGRAM.into());
+        (0..).zip(&library.disks).for_each(|(node, disk)| spawn(&mut library.counter, disk, node));
+        library.counter.read("/peek");
+        library.compare_all("reading after the upgrade");
+        library.forget_old_key();
+        library.fail_over();
+        library.compare_all("reading under the new key");
+    });
+}
+
+#[test]
 #[ignore = "make test-library runs it"]
 fn guest_library_survives_a_failover_a_new_node_and_the_loss_of_all_nodes() {
     in_namespaces(|| {
@@ -292,13 +335,13 @@ fn guest_library_survives_a_failover_a_new_node_and_the_loss_of_all_nodes() {
         library.run(&["move", SERVICE, "node-4"]);
         library.compare_all("reading on the new node");
 
+        let recovery = bench.path("recovery");
+        library.run(&["key", "export", "--recovery", "--to", recovery.to_str().unwrap()]);
         let archive = bench.path("archive");
         library.step("uploading", |library| {
             library.run(&["archive", "set", archive.to_str().unwrap()]);
             library.run(&["archive", "run"]);
         });
-        let recovery = bench.path("recovery");
-        library.run(&["key", "export", "--recovery", "--to", recovery.to_str().unwrap()]);
         library.counter.kill_all(&library.counter.live());
         library.disks.clear();
         burn_down(&mut library.counter);

@@ -170,7 +170,8 @@ impl Disk {
         fs::remove_dir_all(self.outside_path().join(path)).unwrap();
     }
 
-    fn resize(&self, bytes: u64) {
+    /// Sets the size of a tmpfs.
+    pub(crate) fn resize(&self, bytes: u64) {
         let options = format!("remount,size={bytes}");
         let mut remount = self.wrap(Command::new("mount").args(["-o", &options]).arg(&self.directory));
         assert!(remount.status().unwrap().success(), "cannot resize {}", self.directory.display());
