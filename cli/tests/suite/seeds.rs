@@ -20,7 +20,7 @@ use serde_json::json;
 use sustain_testkit::host::{Need, lacks};
 
 use self::bed::Bed;
-use self::plan::{Fault, Mode, Plan, STANDBYS, Third};
+use self::plan::{Fault, Mode, Origin, Plan, Role, STANDBYS, Step, Third};
 
 fn run(seed: u64) -> Result<usize, String> {
     let mut random = StdRng::seed_from_u64(seed);
@@ -160,6 +160,29 @@ fn a_switch_returns_when_its_promise_holds() {
 #[test]
 fn a_pc_that_has_missed_a_log_asks_the_witness() {
     check_round("missed-log", &Plan::of(Third::Witness, Mode::Async, plan::missed_log(Mode::Disk)));
+}
+
+#[test]
+fn a_cluster_that_grows_from_one_node_loses_nothing_by_default() {
+    let round = vec![Step::Inject(Fault::Kill, Role::Primary), Step::ExpectService];
+    check_round("grown", &Plan { origin: Origin::Grown, ..Plan::of(Third::Witness, Mode::Sync, round) });
+}
+
+#[test]
+fn a_shutdown_of_all_nodes_keeps_the_cache_of_a_guest_in_disk_mode() {
+    let mut plan = Plan::of(Third::Pc, Mode::Disk, plan::primary_last(0));
+    plan.rounds.push(plan::primary_last(3_000));
+    check_round("shutdown-disk", &plan);
+}
+
+#[test]
+fn nodes_wait_for_the_asynchronous_primary_that_has_shut_down_after_them() {
+    check_round("shutdown-async", &Plan::of(Third::Pc, Mode::Async, plan::primary_last(3_000)));
+}
+
+#[test]
+fn an_asynchronous_service_holds_its_clients_while_it_cannot_be_saved() {
+    check_round("full-disk", &Plan::of(Third::Pc, Mode::Async, plan::full_disk_alone()));
 }
 
 #[test]

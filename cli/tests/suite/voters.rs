@@ -1,5 +1,6 @@
 //! Who may serve a service that has a log, as members come, go and fall behind. The nodes run the fake VM.
 
+mod asynchronous;
 mod degraded;
 mod members;
 mod operations;

@@ -13,8 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use sustain_gossip::internal::WITNESS_DOMAIN;
 use sustain_testkit::http;
+use sustain_testkit::process::output;
 
-use super::plan::{Fault, Plan, Third};
+use super::plan::{Fault, Origin, Plan, Third};
 use crate::cluster::Cluster;
 use crate::fake_vm::{Handicap, daemon, set_handicap};
 use crate::faults::disk::Disk;
@@ -44,9 +45,15 @@ impl Bed {
         let Plan { third, disk_delay_ms, .. } = *plan;
         // The disks' images are in memory, so that a sync takes the seeded time and not that of the host's disk.
         let cluster = Cluster::planned_in_network("/dev/shm".as_ref(), 3).unwrap();
-        let mut disks = Vec::new();
+        let logs = logs.to_owned();
+        let mut bed =
+            Self { disks: Vec::new(), cluster, third, disk_delay_ms, faults: [None; 3], logs, random };
+        if plan.origin == Origin::Grown {
+            bed.found();
+            return bed;
+        }
         for node in NODES {
-            let path = cluster.config(node.into());
+            let path = bed.cluster.config(node.into());
             let mut config: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
             if third == Third::Witness {
                 config["nodes"][2].as_table_mut().unwrap().insert("domain".to_owned(), WITNESS_DOMAIN.into());
@@ -55,18 +62,57 @@ impl Bed {
                 config.remove("secret-file");
             }
             fs::write(&path, config.to_string()).unwrap();
-            move_to_disk(&path, "store");
-            disks.push(Disk::mount_ext4(path.with_file_name("disk")));
-            cluster.network().limit_upload(node, UPLINK_MEGABITS);
+            bed.add_node(node);
         }
-        let mut bed =
-            Self { disks, cluster, third, disk_delay_ms, faults: [None; 3], logs: logs.to_owned(), random };
-        NODES.into_iter().for_each(|node| bed.start_node(node));
         bed
     }
 
+    /// Gives the next node, which has its configuration, its disk and its uplink, and starts it.
+    fn add_node(&mut self, node: u8) {
+        let path = self.cluster.config(node.into());
+        move_to_disk(&path, "store");
+        self.disks.push(Disk::mount_ext4(path.with_file_name("disk")));
+        self.cluster.network().limit_upload(node, UPLINK_MEGABITS);
+        self.start_node(node);
+    }
+
+    /// Replaces the planned cluster with one that has only the first node.
+    fn found(&mut self) {
+        for node in NODES {
+            fs::remove_dir_all(self.cluster.config(node.into()).parent().unwrap()).unwrap();
+        }
+        let mut init = run_of(PROGRAM.as_ref());
+        init.args(["init", "--cluster", "test", "--nodes", "1", "--address"]);
+        init.arg(self.cluster.address(0).to_string()).arg("--dir").arg(self.cluster.directory());
+        output(&mut init).unwrap();
+        self.add_node(0);
+    }
+
+    /// Lets the next node join by an invitation of the first.
+    pub(super) fn join(&mut self, node: u8) -> Result<(), String> {
+        let line = match self.third {
+            Third::Witness if node == 2 => "invite --witness",
+            Third::StorageOnly if node == 2 => "invite --holder",
+            _ => "invite",
+        };
+        let invitation = self.snapctl(0, line, PATIENCE)?;
+        let mut join = self.cluster.command(node, PROGRAM.as_ref());
+        join.args(["join", invitation["token"].as_str().unwrap(), "--name", &name(node), "--address"]);
+        join.arg(self.cluster.address(node).to_string());
+        join.arg("--dir").arg(self.cluster.config(node.into()).parent().unwrap());
+        output(&mut join).map_err(|error| error.to_string())?;
+        self.add_node(node);
+        self.cluster.wait_for_peers(node.into());
+        Ok(())
+    }
+
+    /// The nodes that have joined so far.
+    pub(super) fn members(&self) -> Vec<u8> {
+        NODES[..self.disks.len()].to_vec()
+    }
+
     pub(super) fn pcs(&self) -> Vec<u8> {
-        if self.third == Third::Pc { NODES.to_vec() } else { NODES[..2].to_vec() }
+        self.members().into_iter().filter(|node| *node != 2 || self.third == Third::Pc).collect()
     }
 
     fn log_file(&self, name: &str) -> File {
@@ -119,9 +165,10 @@ impl Bed {
         self.cluster.network().limit_upload(node, if is_congested { 1 } else { UPLINK_MEGABITS });
     }
 
-    /// Waits until a node that was told to stop has handed its service over and answers no longer.
-    pub(super) fn await_exit(&self, node: u8) -> Result<(), String> {
-        retry(PATIENCE, "the end of a node", || ensure(self.get(node, "/v1/status").is_err(), || name(node)))
+    /// Waits until a node that was told to stop has exited, for as long as systemd would.
+    pub(super) fn await_exit(&mut self, node: u8) -> Result<(), String> {
+        let process = self.cluster.nodes[usize::from(node)].as_mut().unwrap();
+        retry(PATIENCE, "the end of a node", || ensure(process.try_wait().unwrap().is_some(), || name(node)))
     }
 
     /// Ends the fault of a node, if it has one.
@@ -196,14 +243,13 @@ impl Bed {
         outcome
     }
 
-    /// Runs `snapctl` at a node, and also accepts the exit code of a result that is not durable.
+    /// Runs `snapctl` at a node, and also accepts the exit code of a result that is not durable or not current.
     pub(super) fn snapctl_with_warnings(&self, node: u8, line: &str) -> Result<Value, String> {
         let output = self.command(node, line, PATIENCE).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         let outcome = format!("`{line}` at {}: {}: {}", name(node), output.status, stderr.trim());
         self.note(&outcome);
-        let is_not_durable = output.status.code() == Some(3) && stderr.contains("this is not durable");
-        ensure(output.status.success() || is_not_durable, || outcome)?;
+        ensure(matches!(output.status.code(), Some(0 | 3)), || outcome)?;
         serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
     }
 

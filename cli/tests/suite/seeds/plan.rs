@@ -8,6 +8,7 @@ use crate::fake_vm::Handicap;
 
 const THIRDS: [Third; 3] = [Third::Pc, Third::Witness, Third::StorageOnly];
 const MODES: [Mode; 3] = [Mode::Sync, Mode::Disk, Mode::Async];
+const ROLES: [Role; 3] = [Role::Primary, Role::Standby, Role::Other];
 
 /// An interval at which only commands cause snapshots.
 pub(super) const HOUR_MS: u64 = 3_600_000;
@@ -25,6 +26,15 @@ pub(super) enum Mode {
     Sync,
     Disk,
     Async,
+}
+
+/// How the cluster comes about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// All nodes run before the service is created.
+    Complete,
+    /// The service is created on one node without naming a mode. That node restarts, and then the others join.
+    Grown,
 }
 
 /// A node, by its role at the beginning of a round.
@@ -105,6 +115,15 @@ pub(super) enum Step {
     Congest,
     /// A client must be answered although the faults last.
     ExpectService,
+    /// No snapshot can be stored, so the service must stop answering.
+    ExpectSilence,
+    /// All nodes shut down, with a gap between their signals. Two of them return, and some seconds later the third.
+    /// Nothing may be lost, including what the guest has only cached. No fault may precede this step in its round.
+    ShutDown {
+        order: [Role; 3],
+        gap_ms: u64,
+        last_to_return: Role,
+    },
     /// Pins the present state. No fault may precede this step in its round.
     Pin(Role),
     /// Returns the service to the last pin. This must succeed, with `--force` if a node is down.
@@ -113,6 +132,7 @@ pub(super) enum Step {
 
 #[derive(Debug)]
 pub(super) struct Plan {
+    pub(super) origin: Origin,
     pub(super) third: Third,
     pub(super) mode: Mode,
     pub(super) interval_ms: u64,
@@ -126,16 +146,28 @@ pub(super) struct Plan {
 impl Plan {
     /// A plan of one round.
     pub(super) fn of(third: Third, mode: Mode, round: Vec<Step>) -> Self {
-        Self { third, mode, interval_ms: 500, rebase_after: 4, disk_delay_ms: 30, rounds: vec![round] }
+        let origin = Origin::Complete;
+        Self {
+            origin,
+            third,
+            mode,
+            interval_ms: 500,
+            rebase_after: 4,
+            disk_delay_ms: 30,
+            rounds: vec![round],
+        }
     }
 
     /// Any nine successive seeds have every combination of a mode and a third node. `random` decides the rest.
     pub(super) fn draw(seed: u64, random: &mut StdRng) -> Self {
         let mut rounds = vec![round(random), round(random), rollback_round(random)];
         rounds.shuffle(random);
+        let mode = MODES[(seed / 3 % 3) as usize];
+        let is_grown = mode == Mode::Sync && random.random();
         Self {
+            origin: if is_grown { Origin::Grown } else { Origin::Complete },
             third: THIRDS[(seed % 3) as usize],
-            mode: MODES[(seed / 3 % 3) as usize],
+            mode,
             interval_ms: pick(random, &[250, 500, 2_000, 2_000, HOUR_MS]),
             rebase_after: pick(random, &[1, 1, 2, 4]),
             disk_delay_ms: pick(random, &[0, 30, 150, 300]),
@@ -248,9 +280,33 @@ pub(super) fn missed_log(mode: Mode) -> Vec<Step> {
     ]
 }
 
+/// A UPS ends the nodes at once or one after another. With a long gap, each has gone before the next is told.
+fn shutdown(random: &mut StdRng) -> Step {
+    let mut order = ROLES;
+    order.shuffle(random);
+    Step::ShutDown { order, gap_ms: pick(random, &[0, 0, 100, 3_000]), last_to_return: role(random) }
+}
+
+/// The primary shuts down last, and returns last.
+pub(super) fn primary_last(gap_ms: u64) -> Vec<Step> {
+    let order = [Role::Standby, Role::Other, Role::Primary];
+    vec![Step::ShutDown { order, gap_ms, last_to_return: Role::Primary }]
+}
+
+/// The primary's disk fills up while no other node could take the service.
+pub(super) fn full_disk_alone() -> Vec<Step> {
+    vec![
+        Step::Inject(Fault::Kill, Role::Standby),
+        Step::Inject(Fault::Kill, Role::Other),
+        Step::Wait { ms: 6_000 },
+        Step::Inject(Fault::FullDisk, Role::Primary),
+        Step::ExpectSilence,
+    ]
+}
+
 fn round(random: &mut StdRng) -> Vec<Step> {
     let mut steps = Vec::new();
-    match random.random_range(0..19) {
+    match random.random_range(0..23) {
         // Commands without any fault must succeed, also when one follows another at once.
         0..2 => {
             let order = pick(random, &[Order::Move, Order::BeginMove]);
@@ -299,6 +355,7 @@ fn round(random: &mut StdRng) -> Vec<Step> {
         }
         17 => steps = kill_after_switch(pick(random, &[Mode::Sync, Mode::Disk])),
         18 => steps = missed_log(pick(random, &[Mode::Sync, Mode::Disk])),
+        19.. => steps.push(shutdown(random)),
         _ => {
             for _ in 0..random.random_range(2..5) {
                 let role = role(random);

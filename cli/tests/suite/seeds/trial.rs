@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::bed::{Bed, NODES, PATIENCE};
 use super::clients::{Clients, HOST_PORT, History, Pin, ask};
-use super::plan::{Fault, HOUR_MS, Mode, Order, Plan, Role, Step};
+use super::plan::{Fault, HOUR_MS, Mode, Order, Origin, Plan, Role, Step};
 use crate::fake_vm::{self, GUEST_PORT};
 use crate::faults::testbed::{SERVICE, ensure, name, retry};
 
@@ -22,6 +22,12 @@ const NOTICE: Duration = Duration::from_secs(10);
 /// How often an operator repeats a pin that warns, as it does while a node is still recovering from a fault.
 const PIN_ATTEMPTS: usize = 20;
 const PIN_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long two nodes get to take over without the third. That includes their delay after a start.
+const HEAD_START: Duration = Duration::from_secs(6);
+
+/// A service that has answered nobody for this long has stopped answering.
+const SILENCE: Duration = Duration::from_secs(8);
 
 const MEMORY: &str = "256M";
 
@@ -62,6 +68,10 @@ pub(super) struct Trial<'a> {
 pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
     create_service(bed, plan)?;
     let history = Arc::default();
+    if plan.origin == Origin::Grown {
+        grow(bed, &history)?;
+    }
+    set_archive(bed)?;
     let _clients = Clients::start(bed, &history);
     let has_periodic_snapshots = plan.interval_ms < HOUR_MS;
     let mut trial = Trial {
@@ -88,20 +98,55 @@ pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
 }
 
 fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
-    let directory = bed.cluster.directory().display();
     let kernel = fake_vm::kernel(bed.cluster.directory());
-    NODES.into_iter().for_each(|node| bed.cluster.wait_for_peers(node.into()));
+    bed.members().into_iter().for_each(|node| bed.cluster.wait_for_peers(node.into()));
     let Plan { mode, interval_ms, rebase_after, .. } = plan;
+    let durability = match plan.origin {
+        Origin::Complete => format!(" --durability {}", mode_name(*mode)),
+        Origin::Grown => String::new(),
+    };
     let line = format!(
-        "service create {SERVICE} --kernel {} --forward {HOST_PORT}:{GUEST_PORT} --durability {} \
+        "service create {SERVICE} --kernel {} --forward {HOST_PORT}:{GUEST_PORT}{durability} \
          --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0 \
          --probe http:/ --disk-size 1M --memory {MEMORY}",
         kernel.display(),
-        mode_name(*mode)
     );
-    bed.snapctl(0, &line, PATIENCE)?;
+    bed.snapctl(0, &line, PATIENCE).map(drop)
+}
+
+fn set_archive(bed: &Bed) -> Result<(), String> {
+    let directory = bed.cluster.directory().display();
+    bed.snapctl(0, &format!("key export --recovery --to {directory}/recovery"), PATIENCE)?;
     for node in bed.pcs() {
         bed.snapctl(node, &format!("archive set {directory}/archive --every 10s"), PATIENCE)?;
+    }
+    Ok(())
+}
+
+/// Waits until any PC answers its client.
+fn expect_service(history: &Mutex<History>, what: &str) -> Result<(), String> {
+    let since = Instant::now();
+    retry(PATIENCE, what, || {
+        let mut history = history.lock();
+        let is_served = history.served.iter().any(|sent| *sent > Some(since));
+        // A state that lacks a write acknowledges no further one.
+        ensure(is_served || history.violation.is_some(), || "no reply".to_owned())?;
+        Ok(history.violation.take())
+    })?
+    .map_or(Ok(()), Err)
+}
+
+/// Kills and restarts the only node, and lets the others join. A client writes meanwhile, and must lose nothing.
+fn grow(bed: &mut Bed, history: &Arc<Mutex<History>>) -> Result<(), String> {
+    history.lock().enter(Mode::Sync);
+    let _client = Clients::start(bed, history);
+    expect_service(history, "service on one node")?;
+    bed.inject(Fault::Kill, 0);
+    bed.repair(0);
+    expect_service(history, "service after a restart of the only node")?;
+    for node in [1, 2] {
+        bed.join(node)?;
+        expect_service(history, "service after a node has joined")?;
     }
     Ok(())
 }
@@ -149,7 +194,12 @@ impl Trial<'_> {
                 self.bed.set_congested(self.round.node(Role::Primary), true);
                 retry(PATIENCE, "a bulk write", || self.ask(self.round.node(Role::Primary), "fill"))?;
             }
-            Step::ExpectService => self.expect_service("service after a switch")?,
+            Step::ExpectService => expect_service(&self.history, "service after a switch")?,
+            Step::ExpectSilence => self.expect_silence()?,
+            Step::ShutDown { order, gap_ms, last_to_return } => {
+                let order = order.map(|role| self.round.node(role));
+                self.shut_down(order, Duration::from_millis(gap_ms), self.round.node(last_to_return))?;
+            }
             Step::Pin(role) => self.pin(self.round.node(role))?,
             Step::Rollback(role) => self.roll_back(self.round.node(role))?,
         }
@@ -227,9 +277,10 @@ impl Trial<'_> {
         let contained = self.history.lock().acknowledged.clone();
         for attempt in 0..PIN_ATTEMPTS {
             let name = format!("pin-{}-{attempt}", self.pins.len());
-            let pinned = self.bed.snapctl(node, &format!("pin {SERVICE}@latest --name {name}"), PATIENCE)?;
+            let pinned =
+                self.bed.snapctl_with_warnings(node, &format!("pin {SERVICE}@latest --name {name}"))?;
             // A pin that warns may lack recent writes, so the operator makes another.
-            if pinned["warnings"][0].is_null() {
+            if pinned["warnings"][0].is_null() && pinned["current"] != false {
                 let history = self.history.lock();
                 let may_have_cached = self.mode != Some(Mode::Disk);
                 self.last_pin = Pin { name: name.clone(), contained, sent: history.sent, may_have_cached };
@@ -343,17 +394,42 @@ impl Trial<'_> {
         if fault == Fault::Stop {
             self.bed.await_exit(victim)?;
         }
-        self.expect_service("service after a verdict of safe")
+        expect_service(&self.history, "service after a verdict of safe")
     }
 
-    /// Waits until any PC answers its client.
-    fn expect_service(&self, what: &str) -> Result<(), String> {
-        let since = Instant::now();
-        retry(PATIENCE, what, || {
-            ensure(self.history.lock().served.iter().any(|sent| *sent > Some(since)), || {
-                "no reply".to_owned()
-            })
+    fn expect_silence(&self) -> Result<(), String> {
+        retry(PATIENCE, "the service to stop answering", || {
+            let last = self.history.lock().served.into_iter().flatten().max();
+            ensure(last.is_some_and(|sent| sent.elapsed() >= SILENCE), || "it still answers".to_owned())
         })
+    }
+
+    fn shut_down(&mut self, order: [u8; 3], gap: Duration, last_to_return: u8) -> Result<(), String> {
+        let mut history = self.history.lock();
+        let before = (history.sync_since, history.is_memory_safe);
+        let acknowledged = history.acknowledged.clone();
+        history.promised.extend(acknowledged);
+        history.enter(Mode::Sync);
+        drop(history);
+        // The clients now write numbers that the guest only caches.
+        for _ in 0..3 {
+            expect_service(&self.history, "service before the shutdown")?;
+        }
+        for node in order {
+            self.bed.inject(Fault::Stop, node);
+            std::thread::sleep(gap);
+        }
+        order.into_iter().try_for_each(|node| self.bed.await_exit(node))?;
+        let mut history = self.history.lock();
+        (history.sync_since, history.is_memory_safe) = before;
+        drop(history);
+        NODES.into_iter().filter(|node| *node != last_to_return).for_each(|node| self.bed.repair(node));
+        if self.round.has_been_async || self.bed.pcs().len() < NODES.len() {
+            // These two may have to wait for the third.
+            std::thread::sleep(HEAD_START);
+            return Ok(());
+        }
+        expect_service(&self.history, "service on two of three PCs")
     }
 
     /// Repairs all faults, judges the round, and begins the next.
