@@ -296,6 +296,14 @@ pub const ADMIN_BODY_BYTES_MAX: usize = 64 * 1024;
 /// use larger ranges.
 pub const CHANGED_LIST_BYTES_MAX: u64 = 64 << 20;
 
+/// How long a stopping node stays for peers that save a guest. With [`SHUTDOWN_GRACE`], this fits into the 90 s that
+/// systemd gives it.
+pub(crate) const LEAVING_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// The time between two announcements of a node's shutdown, and the time that a peer has to answer one.
+pub(crate) const LEAVING_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const LEAVING_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How long a stopping node waits for its tasks.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 

@@ -132,7 +132,7 @@ fn guest_survives_a_hung_or_killed_qemu_and_a_killed_node_and_cleans_up() {
         let stays = |path: &std::path::PathBuf| {
             let name = path.file_name().unwrap().to_str().unwrap();
             name.starts_with("console.log")
-                || ["forks.json", "replaced-log.json", "runs.json"].contains(&name)
+                || ["forks.json", "missed-term.json", "replaced-log.json", "runs.json"].contains(&name)
         };
         assert!(left.iter().all(stays), "{left:?}");
     }

@@ -6,6 +6,7 @@ mod descriptors;
 pub(crate) mod error;
 mod handler;
 mod instance;
+mod leaving;
 mod mounts;
 mod network;
 mod ports;
@@ -406,14 +407,10 @@ impl Daemon {
     }
 
     /// Hands the services that run here over to other nodes without loss: a final snapshot is taken and replicated,
-    /// and a standby resumes from it. Returns when that is done or has timed out; call [`Daemon::stop`] next. This
-    /// node no longer stands in elections.
+    /// and a standby resumes from it. Returns when that is done and no peer needs this node to save a guest, or when
+    /// the time to stop is over; call [`Daemon::stop`] next. This node no longer stands in elections.
     pub async fn hand_over(&self) {
-        let mut leaving = tokio::task::JoinSet::new();
-        for service in self.services.handles() {
-            leaving.spawn(async move { service.leave().await });
-        }
-        leaving.join_all().await;
+        leaving::leave(&self.cluster, &self.services).await;
     }
 
     /// Stops the VMs, then the cluster. Returns when all tasks have ended or the grace period is over.

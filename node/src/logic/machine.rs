@@ -32,6 +32,7 @@ use super::branches::Branches;
 use super::election::failures::Failures;
 use super::handover::target::Successor;
 use super::jitter::Jitter;
+use super::shutdown::Shutdowns;
 use super::state::{Leadership, is_legal};
 use super::synchronous::SyncMode;
 use super::view::Obstacle;
@@ -106,6 +107,7 @@ pub struct Machine {
     pub(super) has_manifests: bool,
     /// This node is shutting down.
     pub(super) leaving: bool,
+    pub(super) shutdowns: Shutdowns,
     /// The term whose primary is handing the service over to this node.
     pub(super) favoured: Option<Term>,
     /// This node's last claim was its first after a handover. If that takeover fails, the node is preferred once more,
@@ -152,6 +154,7 @@ impl Machine {
             readable: true,
             has_manifests: false,
             leaving: false,
+            shutdowns: Shutdowns::default(),
             favoured: None,
             has_second_try: false,
             successor: None,
@@ -203,6 +206,7 @@ impl Machine {
             Input::LogElection { term, outcome } => self.campaign_ended(now_ms, term, *outcome, random),
             Input::Superseded(greater) => self.superseded(now_ms, greater),
         }
+        self.track_missed_term(now_ms);
     }
 
     /// Removes and returns the instructions for the driver, oldest first.

@@ -13,6 +13,9 @@ impl Machine {
         if !self.config.peers.contains(&node) {
             return;
         }
+        if reachable != self.reachable.contains(&node) {
+            self.shutdowns.forget(&node);
+        }
         if reachable {
             self.reachable.insert(node);
         } else {
@@ -59,6 +62,9 @@ impl Machine {
     /// Updates the members. Removed nodes no longer count towards majorities or the current election.
     pub(super) fn members(&mut self, now_ms: u64, peers: BTreeSet<NodeId>, random: &mut dyn RngCore) {
         self.reachable.retain(|node| peers.contains(node));
+        for removed in self.config.peers.difference(&peers) {
+            self.shutdowns.forget(removed);
+        }
         self.config.peers = peers;
         self.bound_level();
         self.prune_acknowledgements();

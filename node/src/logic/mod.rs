@@ -32,6 +32,7 @@ pub(crate) mod pacing;
 pub(crate) mod pins;
 mod rate_limit;
 pub(crate) mod revival;
+mod shutdown;
 mod state;
 pub(crate) mod synchronous;
 pub(crate) mod throttle;

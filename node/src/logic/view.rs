@@ -18,6 +18,8 @@ pub enum Obstacle {
         /// Whether the node waits indefinitely, because the service requires a quorum.
         for_ever: bool,
     },
+    /// The node that ran the service when the others shut down is away, and may have a newer state than they do.
+    PrimaryAway(NodeId),
     /// No snapshot is available, and the first start belongs to another node or is not allowed now.
     NothingToRestore,
     /// No responding node is eligible to run the service now.

@@ -76,6 +76,8 @@ pub(crate) enum Command {
 
     /// The node is shutting down. `done` is signalled when the service may stop here.
     Leave { done: oneshot::Sender<()> },
+    /// A peer is shutting down. The answer is whether it may go.
+    Release { peer: NodeId, answer: oneshot::Sender<bool> },
     /// The driver is about to end. `done` is signalled when a primary has taken its last snapshot.
     Retire { done: oneshot::Sender<()> },
     /// Asks this primary to hand the service over to a node.

@@ -212,6 +212,11 @@ impl ServiceHandle {
         self.ask(|done| Command::Leave { done }).await;
     }
 
+    /// Reports that a peer is shutting down, and returns whether the service lets it go.
+    pub(crate) async fn release(&self, peer: NodeId) -> bool {
+        self.ask(|answer| Command::Release { peer, answer }).await.unwrap_or(true)
+    }
+
     /// Withdraws this node from elections and, if it is the primary, takes a last snapshot without handing over.
     pub(super) async fn save_last(&self) {
         self.ask(|done| Command::Retire { done }).await;

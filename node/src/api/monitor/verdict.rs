@@ -196,6 +196,15 @@ fn without_majority(vitals: &Sample) -> Assessment {
     verdict.because(Concern::new(Impact::Outage, what, next).command("snapctl status"))
 }
 
+fn without_last_primary(vitals: &Sample) -> Assessment {
+    let summary = "No node takes over, because acknowledged writes might be missing.".to_owned();
+    let what = "The last primary still ran the service when the others shut down, and has not returned.";
+    let next = "Start it. If it is gone for good, continue without its last writes:";
+    let command = format!("snapctl service take-over {}", vitals.service);
+    Assessment::new(&vitals.service, Safety::Down, "is down", summary)
+        .because(Concern::new(Impact::Outage, what, next).command(command))
+}
+
 /// Takeovers keep beginning, but none can succeed.
 fn refused_by_log(vitals: &Sample) -> Assessment {
     let summary = "No node takes over, because acknowledged writes might be missing.".to_owned();
@@ -224,6 +233,7 @@ fn without_primary(vitals: &Sample) -> Assessment {
             return without_majority(vitals);
         }
         (Some(Obstacle::TooFewAnswer { .. }), _) => "Too few nodes take part in the election.",
+        (Some(Obstacle::PrimaryAway(_)), _) => return without_last_primary(vitals),
         (Some(Obstacle::NothingToRestore), _) => {
             "No reachable node has a usable snapshot. Start the nodes that are down, and run `snapctl verify` on the \
              others. A new service waits for the node that should boot it."

@@ -138,7 +138,11 @@ impl Machine {
 
     /// Whether there is no primary until an operator orders a takeover or more nodes return.
     pub(crate) fn awaits_operator(&self) -> bool {
-        !self.needs_majority() && matches!(self.obstacle, Some(Obstacle::TooFewAnswer { for_ever: true, .. }))
+        match self.obstacle {
+            Some(Obstacle::TooFewAnswer { for_ever, .. }) => for_ever && !self.needs_majority(),
+            Some(Obstacle::PrimaryAway(_)) => true,
+            _ => false,
+        }
     }
 
     /// Asks a peer for its view at the next tick.

@@ -97,6 +97,11 @@ impl Machine {
             self.back_off(now_ms, "too few nodes respond to determine the newest snapshot");
             return;
         }
+        if let Some(primary) = self.missing_primary(now_ms, &ballots) {
+            self.obstacle = Some(Obstacle::PrimaryAway(primary));
+            self.back_off(now_ms, "the last primary may have a newer state, and does not respond");
+            return;
+        }
         self.defer_to_holder(now_ms, &ballots);
         let known = self.all_known(&ballots);
         let Some(choice) = self.choose(now_ms, &known, lost, &ballots) else {

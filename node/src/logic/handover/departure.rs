@@ -70,6 +70,8 @@ pub(crate) struct VmFacts {
     pub(crate) marked_seq: u64,
     /// The last ticket whose output the log has released.
     pub(crate) released_ticket: u64,
+    /// The log has a quorum, which has yet to commit the newest snapshot.
+    pub(crate) awaits_commit: bool,
 }
 
 /// The next step of a handover.
@@ -163,6 +165,8 @@ impl Departure {
             _ => {}
         }
         match machine.role() {
+            // The next takeover continues from the log, whichever snapshots are stored.
+            Role::Server if vm.awaits_commit && self.rounds.is_replicating_last(now_ms) => return None,
             Role::Server => {}
             // The peers are still fetching the demoted primary's last snapshot.
             Role::Merging if now_ms < self.merge_until_ms => return None,

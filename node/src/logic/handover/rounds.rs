@@ -122,6 +122,11 @@ impl HandOver {
         }
     }
 
+    /// Whether the last snapshot is being replicated, and there is time left for that.
+    pub(crate) const fn is_replicating_last(&self, now_ms: u64) -> bool {
+        self.is_last && matches!(self.stage, Stage::Replicating(_)) && now_ms < self.deadline_ms
+    }
+
     /// Whether the handover is in its last round, in which the guest is paused.
     #[must_use]
     pub const fn is_last(&self) -> bool {

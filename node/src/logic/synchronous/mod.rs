@@ -247,7 +247,7 @@ impl Machine {
     }
 
     /// Whether this node has all of a snapshot on the branch of `wanted` that is at least as new.
-    fn has_stored(&self, wanted: Held) -> bool {
+    pub(super) fn has_stored(&self, wanted: Held) -> bool {
         let branch = Held { seq: u64::MAX, ..wanted };
         let mut recent = self.known.iter().filter(|one| one.whole && one.seq >= wanted.seq);
         recent.any(|one| self.includes(branch, Held { term: one.term, seq: one.seq }))

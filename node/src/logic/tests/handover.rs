@@ -312,7 +312,7 @@ fn a_handover_ends_when_the_service_returns_to_the_same_node() {
         is_disk_full: false,
     };
     let mut departure = Departure::begin(cluster.now_ms, cluster.machine(0), circumstances);
-    let vm = VmFacts { is_running: false, marked_seq: 0, released_ticket: 0 };
+    let vm = VmFacts { awaits_commit: false, is_running: false, marked_seq: 0, released_ticket: 0 };
     cluster.kill(3);
     cluster.step_down(0);
     assert_eq!(departure.next(cluster.now_ms, cluster.machine(0), vm), None);

@@ -61,6 +61,7 @@ impl Driver {
             Command::Fate { mark, answer } => _ = answer.send(self.fate(mark)),
 
             Command::Leave { done } => self.leave(done),
+            Command::Release { peer, answer } => _ = answer.send(self.release(peer)),
             Command::Retire { done } => self.retire(done),
             Command::Move { to, answer } => self.move_to(to, answer),
             Command::Offer { term, answer } => {

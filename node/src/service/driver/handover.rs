@@ -1,4 +1,4 @@
-//! Hands the service over to another node: at shutdown, on `snapctl move`, or when the disk is full.
+//! Hands the service over to another node: at a shutdown, on `snapctl move`, or when the disk is full.
 
 use sustain_proto::{NodeId, SnapshotId, Term};
 use sustain_vmdriver::OutputHold;
@@ -63,6 +63,11 @@ impl Handover {
         self.current.is_some() || self.prepared.is_some()
     }
 
+    /// Whether the handover is that of a shutdown, of this node or of its majority.
+    pub(super) const fn is_shutdown(&self) -> bool {
+        self.shutdown.is_some()
+    }
+
     pub(super) const fn is_retiring(&self) -> bool {
         self.retiring.is_some()
     }
@@ -88,7 +93,9 @@ impl Driver {
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.input(Input::Leaving);
         // A standby has nothing to hand over. Dropping the sender lets the shutdown proceed.
-        if matches!(self.machine.role(), Role::Server | Role::Merging) {
+        if self.handover.is_shutdown() {
+            self.handover.shutdown = Some(done);
+        } else if matches!(self.machine.role(), Role::Server | Role::Merging) {
             self.begin_handover(Some(done), None);
         }
     }
@@ -200,6 +207,11 @@ impl Driver {
         let mut departure = Departure::begin(self.cx.now_ms(), &self.machine, circumstances);
         if !circumstances.may_stay {
             departure.rounds.hurry(self.cx.now_ms());
+            if !has_memory {
+                // A guest that has ignored the power button still has writes in its cache.
+                self.routing.send_to(Target::Hold);
+                self.vm.signals().request_sync();
+            }
         }
         if !has_memory {
             departure.rounds.target_ready();
@@ -227,7 +239,9 @@ impl Driver {
             return;
         }
         let Some(departure) = &mut self.handover.current else { return };
+        let newest_seq = self.machine.watermark().map_or(0, |mark| mark.running_seq);
         let vm = VmFacts {
+            awaits_commit: self.cx.log.backlog().is_some() && !self.cx.log.covers(newest_seq),
             is_running: self.local.ports.is_some() && !self.admission.is_vm_paused(),
             marked_seq: self.local.marked_seq,
             released_ticket: self.cx.log.released(),

@@ -8,6 +8,7 @@
 //! | `dispatch.rs` | passes commands and VM reports to the state machine and the jobs |
 //! | `step.rs` | runs one step of the state machine, and carries out its effects |
 //! | `handover.rs` | moves the service to another node |
+//! | `departures.rs` | keeps peers from shutting down while the guest is being saved |
 //! | `sick_host.rs` | gives up the service when this node's disk, processors or LAN link fail it |
 //! | `tenancy.rs` | reports what the service needs of this node, and leaves it when it is drained |
 //! | `dead_guest.rs` | reacts to failed probes and to panics, by a failover or a reboot |
@@ -23,6 +24,7 @@
 
 mod control;
 mod dead_guest;
+mod departures;
 mod dispatch;
 mod handover;
 pub(super) mod keyless;
@@ -227,6 +229,7 @@ impl Driver {
         } else if run_log.has_log().unwrap_or_else(|| logs::exists(&settings.store, &settings.service)) {
             machine.sync_mode().leave(None);
         }
+        machine.note_missed_term(parts.machine.node, run_log.missed_term());
         if let Some(end) = run_log.replaced_end() {
             machine.sync_mode().note_replaced_end(end);
         }
@@ -304,9 +307,7 @@ impl Driver {
         self.read_roster();
         self.learn_snapshots().await;
         self.listing.start(&self.cx);
-        if self.policy.is_created {
-            self.pins.share_all(&self.cx, self.handle.clone());
-        }
+        self.pins.share_all(&self.cx, self.handle.clone());
         let mut ticks = shared_ticks(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
         let mut health = shared_ticks(HEALTH_INTERVAL);
         let mut listings = shared_ticks(LISTING_INTERVAL);
@@ -408,6 +409,7 @@ impl Driver {
         self.advance_resignation();
         self.advance_operation();
         self.tick_order();
+        self.leave_with_majority();
         self.advance_handover();
         self.merging.demotion.tick(&self.cx, &self.machine, &self.vm);
         if self.host.manage_reserve(&self.cx, &self.machine, self.handover.is_active()) {
@@ -450,8 +452,8 @@ impl Driver {
     }
 
     fn tick_admission(&mut self) {
-        let has_changed =
-            self.admission.update(&mut self.cx, &self.machine, self.merging.merger.has_unmerged());
+        let has_unmerged = self.merging.merger.has_unmerged();
+        let has_changed = self.admission.update(&mut self.cx, &self.machine, &self.host, has_unmerged);
         // A handover routes the clients itself.
         if has_changed && !self.handover.is_active() {
             self.route_clients(self.machine.following());

@@ -14,6 +14,7 @@ impl Driver {
     pub(super) fn notes(&self) -> Notes {
         Notes {
             proof: self.host.proof(),
+            missed_term: self.machine.missed_term(),
             guarantee: self.own_guarantee(),
             life: self.local.life(self.cx.now_ms()),
             since_seq: self.local.since_seq,
@@ -59,7 +60,10 @@ impl Driver {
         let is_obsolete = self.cx.unreadable_logs.remove(&from).is_some_and(|log| log.is_obsolete);
         match addendum {
             Addendum::None => {}
-            Addendum::Notes(notes) => _ = self.cx.notes.insert(from, notes),
+            Addendum::Notes(notes) => {
+                self.machine.note_missed_term(from, notes.missed_term);
+                self.cx.notes.insert(from, notes);
+            }
             Addendum::LogEnd(end) => self.machine.sync_mode().note_reported_end(end),
             Addendum::UnreadableLog(why) => {
                 self.cx.unreadable_logs.insert(from, UnreadableLog { why: printable(&why), is_obsolete });

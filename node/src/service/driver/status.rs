@@ -166,6 +166,12 @@ impl Driver {
                 "no primary: {answered} of {nodes} nodes answer; this node waits for a majority to find the newest \
                  state, for at most {seconds} s after its start"
             ),
+            Obstacle::PrimaryAway(primary) => format!(
+                "no primary: {} still ran the service when the others shut down, and may have newer data. Start it. \
+                 If it is gone for good, `snapctl service take-over {}` resumes the older state here",
+                self.cx.names.of(&primary),
+                self.cx.service
+            ),
             Obstacle::NothingToRestore => {
                 "no primary: there is no snapshot to restore, and this node may not boot the service now"
                     .to_owned()

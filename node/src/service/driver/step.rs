@@ -74,7 +74,8 @@ impl Driver {
         self.machine.set_conditions(Conditions {
             has_waiting_client: self.routing.waiting.any() || self.handle.entry().has_waiting(),
             is_disqualified: self.host.disqualification().is_some()
-                || self.cx.cluster.is_refused_as_duplicate(),
+                || self.cx.cluster.is_refused_as_duplicate()
+                || self.is_losing_commits(),
             is_last_resort: self.host.doubt().is_some(),
             reluctance: self.hosting.reluctance(&self.cx.service),
             is_busy: self.handover.is_active()
@@ -89,7 +90,8 @@ impl Driver {
     pub(super) fn end_step(&mut self) {
         let until = Instant::now() + Duration::from_millis(self.cx.timing.suspect_ms);
         if let Some(gate) = self.local.ports.as_ref().and_then(Ports::gate) {
-            if !self.handover.is_final() && self.machine.releases_output(self.cx.now_ms()) {
+            let is_held = self.handover.is_final() || self.admission.holds_output();
+            if !is_held && self.machine.releases_output(self.cx.now_ms()) {
                 gate.open(until);
             }
         }

@@ -1,6 +1,7 @@
-//! Admission control: decides from the service's type whether clients are served. See docs/guide/types.md.
+//! Admission control: decides whether clients are served, mostly from the service's type. See docs/guide/types.md.
 
 use super::Context;
+use super::host::Host;
 use crate::config::ServiceType;
 use crate::limits;
 use crate::logic::{Machine, Role};
@@ -17,6 +18,8 @@ enum Closed {
     Confirming,
     /// Another branch must be merged first.
     Unmerged,
+    /// The primary of an asynchronous service cannot store snapshots, so a stop would lose whatever it acknowledged.
+    Unsaved,
 }
 
 #[derive(Debug)]
@@ -59,6 +62,11 @@ impl Admission {
         self.closed.is_none()
     }
 
+    /// Whether the replies on existing connections must wait too, because no snapshot would keep what they promise.
+    pub(crate) fn holds_output(&self) -> bool {
+        self.closed == Some(Closed::Unsaved)
+    }
+
     /// Whether new clients are refused. Those of other types wait while admission is closed.
     fn refuses(&self) -> bool {
         self.closed.is_some() && self.kind == ServiceType::Prompt
@@ -74,9 +82,17 @@ impl Admission {
     }
 
     /// Opens or closes admission. Returns whether anything changed.
-    pub(crate) fn update(&mut self, cx: &mut Context, machine: &Machine, has_unmerged: bool) -> bool {
+    pub(crate) fn update(
+        &mut self,
+        cx: &mut Context,
+        machine: &Machine,
+        host: &Host,
+        has_unmerged: bool,
+    ) -> bool {
         let is_primary = machine.role() == Role::Server;
-        let closed = if !self.needs_majority() {
+        let closed = if is_primary && self.is_stateful() && !machine.is_logging() && host.cannot_save() {
+            Some(Closed::Unsaved)
+        } else if !self.needs_majority() {
             // The output of a synchronous service waits by itself.
             None
         } else if !machine.reaches_enough() {
@@ -109,6 +125,9 @@ impl Admission {
             }
             Closed::Confirming => format!("clients {clients}: checking whether there is another primary"),
             Closed::Unmerged => format!("clients {clients} until another primary's branch is merged"),
+            Closed::Unsaved => format!(
+                "clients {clients}: the primary's disk is full or has failed, so their writes could not be saved"
+            ),
         };
         if machine.role() == Role::Server {
             cx.raise(Symptom::Admission, what);
@@ -120,7 +139,7 @@ impl Admission {
     /// Pauses a service that needs all of its data while there may be another primary, and resumes it afterwards.
     /// `is_primary` is false during a handover.
     pub(crate) fn pause_or_resume(&mut self, now_ms: u64, vm: &VmThread, is_primary: bool) {
-        let may_run = matches!(self.closed, None | Some(Closed::Unmerged));
+        let may_run = matches!(self.closed, None | Some(Closed::Unmerged | Closed::Unsaved));
         let must_pause = is_primary && self.kind == ServiceType::Whole && !may_run;
         if must_pause && !self.is_vm_paused && self.retry_ms <= now_ms {
             self.retry_ms = now_ms + limits::STAND_RETRY_MS;

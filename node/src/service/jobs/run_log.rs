@@ -1,9 +1,10 @@
-//! Persists the state machine's run records, which say how far each primary served clients, and whether the
-//! service has a checkpoint log.
+//! Persists the state machine's run records, which say how far each primary served clients, whether the
+//! service has a checkpoint log, and which term this node has missed by its shutdown.
 
 use std::path::Path;
 
 use sustain_log::Position;
+use sustain_proto::Term;
 use sustain_proto::wire::RunRecord;
 
 use super::Context;
@@ -29,6 +30,9 @@ pub(crate) struct RunLog {
     replaced_file: StateFile,
     /// The contents of that file: the position up to which no takeover needs a log.
     replaced_end: Option<Position>,
+    missed_file: StateFile,
+    /// The contents of that file: the term that went on after this node's shutdown.
+    missed_term: Option<Term>,
 }
 
 fn newest_seq(machine: &Machine) -> u64 {
@@ -48,6 +52,8 @@ impl RunLog {
         }
         let replaced_file = StateFile::new(directory, "replaced-log.json");
         let replaced_end = replaced_file.read();
+        let missed_file = StateFile::new(directory, "missed-term.json");
+        let missed_term = missed_file.read();
         let log = Self {
             file,
             saved: (0, 0),
@@ -57,12 +63,18 @@ impl RunLog {
             log_file,
             replaced_file,
             replaced_end,
+            missed_file,
+            missed_term,
         };
         (log, records)
     }
 
     pub(crate) const fn replaced_end(&self) -> Option<Position> {
         self.replaced_end
+    }
+
+    pub(crate) const fn missed_term(&self) -> Option<Term> {
+        self.missed_term
     }
 
     /// Whether the service had a checkpoint log when this node last ran it, if that is on record.
@@ -79,6 +91,10 @@ impl RunLog {
         if self.replaced_end != machine.replaced_log_end() {
             self.replaced_end = machine.replaced_log_end();
             self.replaced_file.write(&cx.tasks, &self.replaced_end);
+        }
+        if self.missed_term != machine.missed_term() {
+            self.missed_term = machine.missed_term();
+            self.missed_file.write(&cx.tasks, &self.missed_term);
         }
         let period_ms = if has_vm { PRIMARY_SAVE_MS } else { STANDBY_SAVE_MS };
         let is_urgent =

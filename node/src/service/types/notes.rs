@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_log::Position;
+use sustain_proto::Term;
 
 use crate::config::DurabilityMode;
 use crate::service::status::RestoreProof;
@@ -24,12 +25,16 @@ pub(crate) enum Life {
 pub(crate) struct Notes {
     /// None on the primary, and if the service's driver has no such test.
     pub(crate) proof: Option<RestoreProof>,
+    /// The term that went on after the node's last shutdown, until it hears a primary again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) missed_term: Option<Term>,
     /// The mode whose promise the primary's committed state keeps now. This and the further fields are the primary's.
     pub(crate) guarantee: DurabilityMode,
     pub(crate) life: Life,
     /// The number of the first snapshot since the VM was last started, replaced, or powered on or off.
     pub(crate) since_seq: u64,
-    /// The number of the last snapshot for which the guest should have synced, if it did not.
+    /// The number of the last snapshot for which the guest should have synced, if it did not. Only nodes of release
+    /// 0.4.0 read it.
     pub(crate) unsynced_seq: Option<u64>,
     /// The greatest index that the primary has used in a log.
     pub(crate) log_index: u64,
@@ -97,6 +102,7 @@ mod tests {
             Notes { guarantee: DurabilityMode::Disk, life: Life::Booting, ..Notes::default() },
             Notes {
                 proof: None,
+                missed_term: None,
                 guarantee: DurabilityMode::Sync,
                 life: Life::Silent,
                 since_seq: 41,

@@ -367,7 +367,7 @@ impl Cluster {
         match departure.next(
             self.now_ms,
             machine,
-            VmFacts { is_running: true, marked_seq: 0, released_ticket },
+            VmFacts { awaits_commit: false, is_running: true, marked_seq: 0, released_ticket },
         ) {
             None => {}
             Some(step @ (Step::Snapshot | Step::LastSnapshot)) => {

@@ -283,6 +283,11 @@ impl Host {
         self.findings.borrow().lan_error.clone()
     }
 
+    /// Whether this node's disk takes no snapshot.
+    pub(crate) const fn cannot_save(&self) -> bool {
+        self.is_out_of_space || matches!(self.disk_fault, Some(DiskFault::Failed(_)))
+    }
+
     pub(crate) fn is_disk_full(&self) -> bool {
         self.is_out_of_space || self.findings.borrow().disk_shortage.is_some()
     }

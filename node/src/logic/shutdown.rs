@@ -1,0 +1,119 @@
+//! Orderly shutdowns of several nodes, as when a UPS runs down.
+//!
+//! A node that shuts down tells its peers, which then know whether a majority will remain. An asynchronous primary
+//! needs no majority, and keeps serving after the others have gone. Each of them therefore remembers that it has
+//! *missed* the end of that term, and when they return first, they wait for the primary.
+
+use std::collections::BTreeMap;
+
+use sustain_proto::wire::{Ballot, SnapshotSummary};
+use sustain_proto::{Held, NodeId, Term};
+
+use super::Machine;
+
+/// How long a peer counts as leaving after it has said so. It repeats that until it stops its tasks, which may take
+/// 10 s. Usually it becomes unreachable long before.
+const LEAVING_MS: u64 = 12_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Shutdowns {
+    /// The peers that are shutting down, and until when that is assumed.
+    leaving: BTreeMap<NodeId, u64>,
+    /// The term that went on after this node's shutdown. It is forgotten when this node hears a primary again.
+    missed: Option<Term>,
+    /// The same for each peer that has the service.
+    missed_by_peers: BTreeMap<NodeId, Option<Term>>,
+}
+
+impl Shutdowns {
+    /// Forgets what a peer has said, because it has gone or has started anew.
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.leaving.remove(node);
+        self.missed_by_peers.remove(node);
+    }
+}
+
+/// The term and the number of the newest snapshot in a list.
+fn newest(snapshots: &[SnapshotSummary]) -> Option<(Term, u64)> {
+    snapshots.iter().map(|snapshot| (snapshot.term, snapshot.seq)).max()
+}
+
+impl Machine {
+    /// Records that a peer is shutting down.
+    pub(crate) fn note_leaving(&mut self, now_ms: u64, node: NodeId) {
+        if self.config.peers.contains(&node) {
+            self.shutdowns.leaving.insert(node, now_ms + LEAVING_MS);
+        }
+    }
+
+    pub(crate) fn is_peer_leaving(&self, now_ms: u64, node: &NodeId) -> bool {
+        self.shutdowns.leaving.get(node).is_some_and(|until_ms| now_ms < *until_ms)
+    }
+
+    /// Whether this node reaches a majority only as long as the peers that are shutting down have not gone.
+    pub(crate) fn is_majority_leaving(&self, now_ms: u64) -> bool {
+        let staying = self.reachable.iter().filter(|peer| !self.is_peer_leaving(now_ms, peer)).count();
+        self.is_majority(self.reachable.len()) && !self.is_majority(staying)
+    }
+
+    /// The term whose end this node misses by its shutdown. A node must remember this across its restarts.
+    pub(crate) const fn missed_term(&self) -> Option<Term> {
+        self.shutdowns.missed
+    }
+
+    /// Records the term that a node has missed. That is a peer, or this node at its start.
+    pub(crate) fn note_missed_term(&mut self, node: NodeId, term: Option<Term>) {
+        if node == self.config.node {
+            self.shutdowns.missed = term;
+        } else if self.config.peers.contains(&node) {
+            self.shutdowns.missed_by_peers.insert(node, term);
+        }
+    }
+
+    /// Updates the missed term. A service with a log needs none, because each majority has its acknowledged writes.
+    pub(super) fn track_missed_term(&mut self, now_ms: u64) {
+        if self.has_log() || !self.config.changes || self.state.reign().is_some() {
+            self.shutdowns.missed = None;
+        } else if let Some(heard) = self.heard {
+            let is_missed =
+                self.leaving && (self.live_primary(now_ms).is_some() || self.lacks_end_of(heard.term));
+            self.shutdowns.missed = is_missed.then_some(heard.term);
+        }
+    }
+
+    /// Whether the primary of `term` has stepped down with a snapshot that this node has not received.
+    fn lacks_end_of(&self, term: Term) -> bool {
+        let Some(mark) = self.watermark.as_ref().filter(|mark| mark.term == term) else { return false };
+        self.stopped_term == Some(term) && !self.has_stored(Held { term, seq: mark.running_seq })
+    }
+
+    /// The primary that has outlived the shutdowns of these voters, and may have the only copy of the newest state.
+    pub(super) fn missing_primary(&self, now_ms: u64, ballots: &BTreeMap<NodeId, Ballot>) -> Option<NodeId> {
+        let settings = self.branches.settings?;
+        // A service that allows two primaries accepts a branch rather than a long wait.
+        let may_branch = !settings.minority_needs_operator && (settings.has_helper || !self.config.quorum);
+        let has_waited = now_ms.saturating_sub(self.started_ms) >= self.config.timing.lonely_ms;
+        if may_branch && has_waited {
+            return None;
+        }
+        let mut missed = self.shutdowns.missed;
+        let mut newest_known = newest(&self.known);
+        // The newest snapshot of a voter that has not left before the primary.
+        let mut newest_witnessed = if missed.is_none() { newest_known } else { None };
+        for (node, ballot) in ballots {
+            let theirs = newest(&ballot.snapshots);
+            newest_known = newest_known.max(theirs);
+            match self.shutdowns.missed_by_peers.get(node) {
+                Some(Some(term)) => missed = missed.max(Some(*term)),
+                Some(None) => newest_witnessed = newest_witnessed.max(theirs),
+                // A member without the service does not say when it has left.
+                None => {}
+            }
+        }
+        let missed = missed?;
+        let (newest_term, _) = newest_known?;
+        let is_ended = newest_term > missed || (newest_term == missed && newest_witnessed == newest_known);
+        let is_absent = self.config.peers.contains(&missed.node) && !ballots.contains_key(&missed.node);
+        (is_absent && !is_ended).then_some(missed.node)
+    }
+}
