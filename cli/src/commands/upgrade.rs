@@ -23,7 +23,7 @@ use crate::target::{Selection, Target};
 /// if a member prevents one of these steps.
 ///
 /// The command also lists each service and member that has kept a weaker default of an earlier release, with the way to
-/// change or confirm it. It changes none of them, and they do not affect the exit code.
+/// change or confirm it. It changes none of them unasked, and they do not affect the exit code.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
@@ -35,12 +35,18 @@ pub(crate) struct UpgradeArgs {
     /// Check whether the upgrade is possible and report the formats, without changes
     #[arg(long)]
     dry_run: bool,
+    /// Permanently restrict a listed witness or storage-only node to the ports that it has opened (can be repeated)
+    #[arg(long, value_name = "NODE", conflicts_with = "dry_run")]
+    restrict: Vec<String>,
     #[command(flatten)]
     confirm: Confirm,
 }
 
 pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let target = selection.target(false)?;
+    if !args.restrict.is_empty() && matches!(target, Target::Store(_)) {
+        return Err(Failure::new(exit::USAGE, "--restrict needs a running node"));
+    }
     let call = |request: &UpgradeCall| match &target {
         Target::Store(store) => {
             let bar = Bar::new("upgrade", output.is_json());
@@ -53,6 +59,7 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     let mut report: UpgradeOutput = call(&UpgradeCall::new(true))?;
     if !args.dry_run {
         let mut request = UpgradeCall::new(false);
+        request.restrict = args.restrict;
         let moves_logs = report.log_format == Some(1) && report.log_format_awaits.is_empty();
         // A script without `--yes` still succeeds on store format 2, and leaves the logs as they are.
         request.logs =

@@ -150,11 +150,6 @@ impl ResolvedService {
         self.public
     }
 
-    /// Whether every node holds the pins that are set on one.
-    pub(crate) fn shares_pins(&self) -> bool {
-        self.defaults == Defaults::Current
-    }
-
     /// Whether the snapshots contain the boot files, and all else that a restore needs.
     pub(super) fn is_self_contained(&self) -> bool {
         self.is_created

@@ -2,6 +2,7 @@
 //! is bound before anything starts, and stopped in reverse order. Created services come and go later: see
 //! `supervisor`.
 
+mod defaults;
 mod descriptors;
 pub(crate) mod error;
 mod handler;
@@ -202,7 +203,8 @@ impl Daemon {
     ) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id, disk).await?;
-        let (tasks, cancel, config) = (TaskTracker::new(), CancellationToken::new(), Arc::new(config));
+        let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
+        let config = defaults::recall(config, &store).await;
         let (events, table, names) =
             (Arc::new(EventLog::default()), ServiceTable::default(), Names::default());
         let definitions = open_definitions(&config, own.id, &store, &events).await?;
@@ -219,7 +221,7 @@ impl Daemon {
             node: own.id,
             returned,
             secret_file: config.secret_file.clone(),
-            offered: config.file_services().iter().map(Into::into).collect(),
+            config: reloaded.subscribe(),
             store: store.clone(),
             logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
             observers: Observers::new(definitions.clone(), config.timing),
@@ -231,6 +233,7 @@ impl Daemon {
         let cluster = network::start(&config, (key, &own), store.clone(), handler.clone()).await?;
         definitions.start(&cluster, &tasks, &cancel);
         names.learn(cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name)));
+        let (config, in_file) = defaults::settle(&reloaded, in_file, &cluster).await;
         let node = Daemon {
             cluster: cluster.clone(),
             tasks: tasks.clone(),

@@ -90,7 +90,6 @@ impl Resources {
             }),
             policy: ServicePolicy {
                 is_created: service.is_created,
-                shares_pins: service.shares_pins(),
                 follows_members: service.adapts_tolerance || has_log,
                 durability: service.durability,
                 is_compose: service.compose,

@@ -19,13 +19,16 @@ pub struct UpgradeCall {
     /// Also moves a cluster to log format 2, if every member supports that. Earlier releases refuse this field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub logs: bool,
+    /// The names of members without the cluster's secret to restrict.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restrict: Vec<String>,
 }
 
 impl UpgradeCall {
     /// Creates a request.
     #[must_use]
     pub const fn new(dry_run: bool) -> Self {
-        Self { dry_run, logs: false }
+        Self { dry_run, logs: false, restrict: Vec::new() }
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use sustain_gossip::internal::entry_ports;
 use sustain_node::admin::services::{Changed, Editable};
 use sustain_node::config::ServiceSettings;
 use sustain_node::definitions::MemberState;
@@ -83,8 +82,7 @@ pub(super) fn public_entry_nodes(settings: &ServiceSettings, node: &NodeReport) 
         tcp.chain(udp).filter(|listen| !is_local(listen)).map(|listen| listen.port()).collect();
     let mut names = Vec::new();
     for peer in &node.peers {
-        let granted = entry_ports(&peer.view.domain).unwrap_or_default();
-        if granted.iter().any(|port| ports.contains(&port.get())) {
+        if peer.granted_ports.iter().flatten().any(|port| ports.contains(&port.get())) {
             names.push(peer.view.name.clone());
         }
     }

@@ -10,6 +10,8 @@ use sustain_store::NoProgress;
 use sustain_store::internal::Capabilities;
 
 use super::catch_up::{before_collection, wait_for_peers};
+use super::keyless;
+use super::membership::require_secret;
 use super::services::former_defaults;
 use super::state::AdminState;
 use super::work::{change_files, retry_while_busy};
@@ -22,7 +24,11 @@ use crate::replica::format::{Answer, RecordFile, exchange};
 
 /// Switches all reachable members to format 2, and converts the pushed files that this node holds.
 pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result<UpgradeOutput, Failure> {
+    require_secret(&state, "upgrade the cluster")?;
     wait_for_peers(&state).await;
+    if !call.dry_run {
+        keyless::restrict(&state, &call.restrict).await?;
+    }
     let peers = state.cluster.peers();
     let mut answers = exchange(&state.cluster, &state.store, &peers).await;
     let (store, file) = (state.store.clone(), RecordFile::beside(&state.config.key_file));
@@ -75,7 +81,8 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
         log_format,
         log_format_awaits,
         disabled,
-        former_defaults: former_defaults::of_services(&state).await,
+        former_defaults: [former_defaults::of_services(&state).await, keyless::former_defaults(&state).await]
+            .concat(),
     })
 }
 
