@@ -34,12 +34,12 @@ const FILES: &str = "disk-mode.tar.gz";
 const ADMIN_ROUTES: &str = "allowed save services/gc services/common-cpu drain drain/progress undrain \
     invite/public-entry archive/change archive/drill hosts access/input";
 
-/// The file system fills the first half of the disk. The second half is free for the recorder's writes.
+/// The file system fills the first 2 MiB of the disk. The rest is free for the recorder's writes.
 const DISK: &str = "mkdir -p root/etc; echo web >root/etc/hostname
-    mke2fs -qF -text4 -L root -d root disk 2M; truncate -s 4M disk";
+    mke2fs -qF -text4 -L root -d root disk 2M; truncate -s 16M disk";
 
-/// Five whole chunks. From log format 3 on, a cut with four begins a pack.
-const SEALED_BYTES: usize = 320 << 10;
+/// The most data that is written to get one sealed pack.
+const BULK_MIB_MAX: usize = 6;
 
 /// What the boot sector writes to the serial console.
 const BOOT_MARK: &str = "~";
@@ -87,14 +87,16 @@ impl Service {
         self.surface.run_successfully(line, &mut command)
     }
 
-    /// Writes whole chunks until a voter has begun a pack of them. The first cuts may be too small for that.
-    fn write_sealed(&self, offset: &str, first_seed: u64) {
+    /// Writes new chunks from this offset on, until a voter has begun a pack of them. The first cuts may be too small
+    /// for that. The chunks differ, and compress well, so that the record stays small.
+    fn write_sealed(&self, first_mib: usize) {
         let directory = self.cluster.config(1).with_file_name("store").join("logs/counter.packs");
         let packs = || if directory.exists() { files_below(&directory) } else { Vec::new() };
         let before = packs();
-        for seed in first_seed..first_seed + 8 {
-            self.bench.write("bulk", &noise(seed, SEALED_BYTES));
-            self.write(&format!("write -s bulk {offset} {SEALED_BYTES}"));
+        for mib in first_mib..first_mib + BULK_MIB_MAX {
+            let chunks = (0..16).map(|chunk| format!("{mib:04} {chunk:02}\n").repeat(8 << 10));
+            self.bench.write("bulk", chunks.collect::<String>().as_bytes());
+            self.write(&format!("write -s bulk {mib}M 1M"));
             wait_for_voters(&self.cluster);
             if packs().iter().any(|pack| !before.contains(pack)) {
                 return;
@@ -233,7 +235,7 @@ fn record_the_files() {
     service.write("write -s noise 2M 140000");
     let seals = Release::selected().log >= 3;
     if seals {
-        service.write_sealed("2304K", 100);
+        service.write_sealed(4);
     }
     for line in
         ["key export --recovery --to recovery", "key export counter --to key", "archive set ./archive"]
@@ -254,7 +256,7 @@ fn record_the_files() {
         service.write(command);
     }
     if seals {
-        service.write_sealed("2624K", 200);
+        service.write_sealed(4 + BULK_MIB_MAX);
     }
     wait_for_voters(&service.cluster);
     let Service { mut cluster, bench, .. } = service;
