@@ -69,7 +69,7 @@ pub(crate) struct Conditions {
 #[derive(Debug, Default)]
 pub(super) struct Branches {
     /// None for a machine that is driven by events alone: the greater term wins there.
-    settings: Option<BranchSettings>,
+    pub(super) settings: Option<BranchSettings>,
     pub(super) conditions: Conditions,
     pub(super) ledger: ledger::Ledger,
     /// The newest snapshot of each branch in this node's store.
