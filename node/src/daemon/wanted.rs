@@ -6,9 +6,7 @@ use std::net::SocketAddr;
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
-use crate::config::{
-    Defaults, Hostname, NodeSettings, ResolvedService, ServiceSettings, ServiceSpec, lacks_secret,
-};
+use crate::config::{Defaults, Hostname, NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
 use crate::table::listeners::Listener;
 
@@ -43,18 +41,19 @@ pub(super) struct Created {
 
 /// The services of the configuration.
 pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
-    let wanted = |service: &ServiceSettings| {
+    let mut all = Vec::new();
+    for service in node.file_services() {
         let settings = service.resolve();
         let hidden = service.address_refusal().filter(|_| settings.defaults == Defaults::Current);
-        Wanted {
+        all.push(Wanted {
             is_first: settings.first_server == node.name,
             refusal: lacks_secret(node, &settings).or(hidden.map(str::to_owned)),
             definition: None,
             yielded: Vec::new(),
             settings,
-        }
-    };
-    node.file_services().iter().map(wanted).collect()
+        });
+    }
+    all
 }
 
 /// The created services. A node without a service's key does not run it, and opens only the ports in `public-entry`.

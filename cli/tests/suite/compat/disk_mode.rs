@@ -111,7 +111,8 @@ impl Service {
         for disk in [&format!("nbd+unix:///?socket={}", socket.display()), "disk"] {
             let mut qemu_io = Command::new("qemu-io");
             qemu_io.current_dir(self.bench.path(""));
-            output(qemu_io.args(["-f", "raw", "-t", "writeback", "-c", command, "-c", "flush", disk])).unwrap();
+            output(qemu_io.args(["-f", "raw", "-t", "writeback", "-c", command, "-c", "flush", disk]))
+                .unwrap();
         }
     }
 }

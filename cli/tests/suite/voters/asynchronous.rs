@@ -15,7 +15,10 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 fn shut_down(counter: &mut Counter, node: usize) {
     counter.signal(node, Signal::TERM);
-    counter.nodes[node].take().unwrap().wait().unwrap();
+    let mut process = counter.nodes[node].take().unwrap();
+    // Waiting would close standard input, which kills a node of the fake VM.
+    let _input = process.stdin.take();
+    process.wait().unwrap();
 }
 
 #[test]

@@ -20,7 +20,10 @@ pub(super) const RULES: &[Rule] = &[
         scope: &["store/", "gossip/", "log/", "node/", "cli/"],
         home: "v1",
         remedy: "ask the store's format for one of its `Capabilities`",
-        exceptions: &[],
+        exceptions: &[(
+            "gossip/src/cluster/restriction.rs",
+            "it answers with the format that raises no other",
+        )],
     },
     Rule {
         names: &["ReplayStream", "connect_guest", "forward_from", "Gated", "HeldOutput"],
@@ -46,6 +49,10 @@ pub(super) const RULES: &[Rule] = &[
             ("node/src/setup/", "it writes configuration files, and the offers to joining nodes"),
             ("node/src/definitions/recovery_file.rs", "a recovery file contains the stored settings"),
             ("node/src/api/admin/services/types.rs", "the released JSON contains the stored settings"),
+            (
+                "node/src/api/admin/services/former_defaults.rs",
+                "only the stored settings show what was omitted",
+            ),
         ],
     },
     Rule {
