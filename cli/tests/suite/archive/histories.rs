@@ -265,6 +265,7 @@ fn a_recreated_service_is_recovered_although_a_cut_off_node_still_archives_the_f
             "counter",
             "--forward",
             "8080:80",
+            "--client-addresses=hidden",
             "--command-dir",
             programs.to_str().unwrap(),
         ];

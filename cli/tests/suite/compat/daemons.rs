@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -55,10 +55,21 @@ pub(super) fn observe(daemon: &Path, client: &Path) -> Surface {
 }
 
 impl Observation<'_> {
+    /// A node's configuration as its client reads it. The first release's lacks a key that a new service needs.
+    fn client_config(&self, node: usize) -> PathBuf {
+        let path = self.cluster.config(node);
+        if self.client == self.cluster.programs[node] {
+            return path;
+        }
+        let copy = path.with_file_name("client.toml");
+        fs::write(&copy, fs::read_to_string(path).unwrap().replace("client-addresses = ", "# ")).unwrap();
+        copy
+    }
+
     fn run(&mut self, node: usize, line: &str) -> Value {
         let mut command = run_of(self.client);
         command.current_dir(self.bench.path("")).args(line.split(' '));
-        command.arg("--config").arg(self.cluster.config(node));
+        command.arg("--config").arg(self.client_config(node));
         self.surface.run(&format!("node-{} {line}", node + 1), &mut command)
     }
 

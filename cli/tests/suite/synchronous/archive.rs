@@ -37,7 +37,8 @@ fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
         let load = counter.load(&[2]);
         let since = Instant::now();
         let [endpoint, credentials] = server.options(server.address());
-        counter.run(&["archive", "set", LOCATION, &endpoint, &credentials]);
+        let recovery = format!("--recovery-to={}", counter.directory().join("recovery").display());
+        counter.run(&["archive", "set", LOCATION, &endpoint, &credentials, &recovery]);
         let mut round_trips_ms = Vec::new();
         counter.until("the upload", || {
             let sent = Instant::now();
