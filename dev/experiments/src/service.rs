@@ -57,7 +57,7 @@ impl Workload {
         let Self::Mail(service) = self else { return Ok(()) };
         let mut add = Command::new(snapctl);
         add.args(["service", "add", "mail", "--cpus", &CPUS.to_string()]);
-        add.args(["--accel", sustain_testkit::accel::name()]);
+        add.args(["--accel", sustain_testkit::accel::name(), "--durability", "async"]);
         add.arg("--memory").arg(format!("{MEMORY_MIB}M"));
         add.arg("--interval").arg(format!("{}ms", service.interval.as_millis()));
         for (port, guest_port) in PORTS {

@@ -40,6 +40,11 @@ pub(super) fn outage(vitals: &Sample, Primary { name, power, conditions, .. }: &
             &format!("Its output waits, because {name} commits no checkpoints."),
             "See the reason on that node.",
         )
+    } else if conditions.has(Symptom::Admission) && conditions.has(Symptom::Snapshot) {
+        let what = format!(
+            "Its clients wait, because {name} cannot store the snapshots that would keep their writes."
+        );
+        down(&what, "Free some space on that node, or repair its disk.").command("snapctl doctor")
     } else if conditions.has(Symptom::Admission) || vitals.local.has(Symptom::Admission) {
         let what = "The service's type admits no client until there is only one primary and one branch.";
         down(what, "If this lasts, see what it waits for.")
