@@ -279,6 +279,7 @@ fn failure(action: &'static str, object: &str, error: &Cause) -> ArchiveError {
     let errno = cause.downcast_ref().and_then(Errno::from_io_error);
     // S3 gives that code for an object in offline storage.
     let is_lost = matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+        || (errno == Some(Errno::ACCESS) && object.ends_with(".pack"))
         || reason.contains("InvalidObjectState");
     match action {
         "delete" if is_denial(cause) => ArchiveError::Undeletable { object, reason },

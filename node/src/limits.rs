@@ -296,6 +296,9 @@ pub const ADMIN_BODY_BYTES_MAX: usize = 64 * 1024;
 /// use larger ranges.
 pub const CHANGED_LIST_BYTES_MAX: u64 = 64 << 20;
 
+/// How long an asynchronous guest may take to sync before its last snapshot at a shutdown. Its clients wait meanwhile.
+pub(crate) const LAST_SYNC_PATIENCE: Duration = Duration::from_secs(5);
+
 /// How long a stopping node stays for peers that save a guest. With [`SHUTDOWN_GRACE`], this fits into the 90 s that
 /// systemd gives it.
 pub(crate) const LEAVING_TIMEOUT: Duration = Duration::from_secs(75);

@@ -64,6 +64,26 @@ impl Definitions {
         }
     }
 
+    /// Whether any recovery file has been exported, current or not.
+    pub(crate) fn has_export(&self) -> bool {
+        self.0.notes().iter().any(|note| matches!(note, Note::Export(_)))
+    }
+
+    /// The names of the members that may have a cluster secret, and have not shown that they have this node's newest.
+    pub(crate) fn lacking_newest_secret(&self) -> Result<Vec<String>, DefinitionError> {
+        let cluster = self.cluster()?;
+        let mut peers = cluster.peers();
+        peers.retain(|status| cluster.restriction(status.peer.id).is_none());
+        let known = self.0.known.lock();
+        let is_settled =
+            |id| known.peers.get(id).is_some_and(|peer| peer.lacks_secret || peer.has_newest_secret);
+        Ok(peers
+            .iter()
+            .filter(|status| !is_settled(&status.peer.id))
+            .map(|it| it.peer.name.clone())
+            .collect())
+    }
+
     /// Whether some exported recovery file has all that one from this node would have now. Blocks.
     pub(crate) fn has_recovery_file(&self, config: &Config) -> Result<bool, DefinitionError> {
         let services = config.services.iter().map(|service| service.name.clone()).collect();

@@ -15,7 +15,7 @@ use sustain_store::{ClusterKeys, Secrets};
 use toml::{Table, Value};
 
 use super::logic::notes::Exported;
-use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceOptions, VmOptions};
+use crate::config::{Config, Defaults, NodeConfig, NodeSettings, ServiceConfig, ServiceOptions, VmOptions};
 
 pub(super) const TITLE: &str = "sustain recovery file, version 1";
 
@@ -175,6 +175,8 @@ impl FileService {
     /// The service's table in the configuration of another node, which listens on `ip`.
     fn on(&self, own: &NodeConfig, ip: IpAddr) -> Result<Table, toml::ser::Error> {
         let (mut config, mut options) = (self.config.clone(), self.options.clone());
+        // The file names the current defaults wherever they apply, and the recovered store may have no record.
+        options.defaults.get_or_insert(Defaults::Former);
         config.first_server.clone_from(&own.name);
         config.secret_file = config.secret_file.map(|_| RecoveryFile::secret_file(Some(&config.name)).into());
         // Any other address belonged to the lost machine.
@@ -255,6 +257,7 @@ mod tests {
         assert_eq!(ports, ["198.51.100.7:25", "127.0.0.1:22"]);
         assert_eq!(mail.udp_forwards()[0].listen.to_string(), "198.51.100.7:53");
         assert_eq!(mail.secret_file.as_deref(), Some(Path::new("/new/mail.service.secret")));
+        assert_eq!(mail.resolve().defaults, Defaults::Former);
         assert!(mail.hardware.cold_boot == Some(true) && !mail.minority_takeover());
     }
 

@@ -83,6 +83,8 @@ pub(super) struct PeerState {
     pub(super) is_stranger: bool,
     /// Whether it has said that it has no cluster secret.
     pub(super) lacks_secret: bool,
+    /// Whether it has said that it has this node's newest cluster secret.
+    pub(super) has_newest_secret: bool,
     /// For each name that was used again, the purged services that the peer has freed.
     pub(super) freed: BTreeMap<ServiceName, Hash>,
 }

@@ -212,6 +212,8 @@ impl Definitions {
             self.0.known.lock().peers.entry(peer).or_default().is_stranger =
                 self.can_author() && !signatures.is_empty() && !authorities.iter().any(is_own);
             self.0.known.lock().peers.entry(peer).or_default().lacks_secret = signatures.is_empty();
+            self.0.known.lock().peers.entry(peer).or_default().has_newest_secret =
+                self.0.signers.first().is_some_and(|newest| authorities.contains(&newest.authority));
             if !self.can_author() && self.learn_authorities(cluster, peer, changes.credentials).await? {
                 continue;
             }

@@ -56,6 +56,7 @@ pub use machine::{Machine, MachineConfig};
 pub use merges::{Head, Merges, heads};
 pub use missing::Missing;
 pub use rate_limit::AskedPace;
+pub(crate) use shutdown::Presence;
 pub use state::{Role, State};
 pub use timing::Timing;
 pub use view::Obstacle;

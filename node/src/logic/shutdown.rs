@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use sustain_proto::wire::{Ballot, SnapshotSummary};
+use sustain_proto::wire::Ballot;
 use sustain_proto::{Held, NodeId, Term};
 
 use super::Machine;
@@ -15,27 +15,31 @@ use super::Machine;
 /// 10 s. Usually it becomes unreachable long before.
 const LEAVING_MS: u64 = 12_000;
 
+/// What a node has seen of the last primary.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Presence {
+    /// The term that went on after its shutdown.
+    pub(crate) missed: Option<Term>,
+    /// The last term that it has followed since its start.
+    pub(crate) followed: Option<Term>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Shutdowns {
     /// The peers that are shutting down, and until when that is assumed.
     leaving: BTreeMap<NodeId, u64>,
     /// The term that went on after this node's shutdown. It is forgotten when this node hears a primary again.
     missed: Option<Term>,
-    /// The same for each peer that has the service.
-    missed_by_peers: BTreeMap<NodeId, Option<Term>>,
+    /// What each peer that has the service has seen.
+    of_peers: BTreeMap<NodeId, Presence>,
 }
 
 impl Shutdowns {
     /// Forgets what a peer has said, because it has gone or has started anew.
     pub(super) fn forget(&mut self, node: &NodeId) {
         self.leaving.remove(node);
-        self.missed_by_peers.remove(node);
+        self.of_peers.remove(node);
     }
-}
-
-/// The term and the number of the newest snapshot in a list.
-fn newest(snapshots: &[SnapshotSummary]) -> Option<(Term, u64)> {
-    snapshots.iter().map(|snapshot| (snapshot.term, snapshot.seq)).max()
 }
 
 impl Machine {
@@ -56,17 +60,21 @@ impl Machine {
         self.is_majority(self.reachable.len()) && !self.is_majority(staying)
     }
 
-    /// The term whose end this node misses by its shutdown. A node must remember this across its restarts.
-    pub(crate) const fn missed_term(&self) -> Option<Term> {
-        self.shutdowns.missed
+    /// What this node has seen of the last primary. A node must remember the missed term across its restarts.
+    pub(crate) fn presence(&self) -> Presence {
+        let followed = if self.leaving { None } else { self.heard.map(|heard| heard.term) };
+        Presence { missed: self.shutdowns.missed, followed }
     }
 
-    /// Records the term that a node has missed. That is a peer, or this node at its start.
-    pub(crate) fn note_missed_term(&mut self, node: NodeId, term: Option<Term>) {
-        if node == self.config.node {
-            self.shutdowns.missed = term;
-        } else if self.config.peers.contains(&node) {
-            self.shutdowns.missed_by_peers.insert(node, term);
+    /// Records the term that this node has missed before its start.
+    pub(crate) const fn recall_missed_term(&mut self, term: Option<Term>) {
+        self.shutdowns.missed = term;
+    }
+
+    /// Records what a peer has seen of the last primary.
+    pub(crate) fn note_presence(&mut self, node: NodeId, presence: Presence) {
+        if self.config.peers.contains(&node) {
+            self.shutdowns.of_peers.insert(node, presence);
         }
     }
 
@@ -96,23 +104,13 @@ impl Machine {
         if may_branch && has_waited {
             return None;
         }
-        let mut missed = self.shutdowns.missed;
-        let mut newest_known = newest(&self.known);
-        // The newest snapshot of a voter that has not left before the primary.
-        let mut newest_witnessed = if missed.is_none() { newest_known } else { None };
-        for (node, ballot) in ballots {
-            let theirs = newest(&ballot.snapshots);
-            newest_known = newest_known.max(theirs);
-            match self.shutdowns.missed_by_peers.get(node) {
-                Some(Some(term)) => missed = missed.max(Some(*term)),
-                Some(None) => newest_witnessed = newest_witnessed.max(theirs),
-                // A member without the service does not say when it has left.
-                None => {}
-            }
-        }
-        let missed = missed?;
-        let (newest_term, _) = newest_known?;
-        let is_ended = newest_term > missed || (newest_term == missed && newest_witnessed == newest_known);
+        let theirs = ballots.keys().filter_map(|node| self.shutdowns.of_peers.get(node).copied());
+        let voters: Vec<Presence> = theirs.chain([self.presence()]).collect();
+        let missed = voters.iter().filter_map(|voter| voter.missed).max()?;
+        let mut snapshots = self.known.iter().chain(ballots.values().flat_map(|ballot| &ballot.snapshots));
+        // A voter that has started since cannot tell when the primary has stopped, with or without a record.
+        let is_ended = voters.iter().any(|voter| voter.followed >= Some(missed))
+            || snapshots.any(|snapshot| snapshot.term > missed);
         let is_absent = self.config.peers.contains(&missed.node) && !ballots.contains_key(&missed.node);
         (is_absent && !is_ended).then_some(missed.node)
     }

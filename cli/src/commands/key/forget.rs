@@ -23,8 +23,9 @@ use crate::target::Selection;
 /// is always kept. A standalone store (--store) does this automatically.
 ///
 /// If the cluster distributes the service's keys, run the command once, while all members are up. It keeps any secret
-/// that a snapshot on any of them needs. For a secret file, run it on every node; it considers only that node. A
-/// node with an archive first needs a recovery file that has both the old and the new secret.
+/// that a snapshot on any of them needs. For a secret file, run it on every node; it considers only that node's
+/// snapshots. Every PC must run with the new cluster secret first. If you have an archive or a recovery file, you first
+/// need a recovery file that has both the old and the new secret.
 ///
 /// Example: snapctl key forget mail --config node-1/config.toml
 #[derive(Debug, Args)]
@@ -76,8 +77,11 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
         if service.is_none() {
             check_definitions(&config, &secrets)?;
         }
-        check_exported(selection)?;
+        selection.client()?.post(routes::CHECK_FORGET, &args.service)?;
         replace_secrets(&path, &secrets).map_err(|error| secret_failure(&error))?;
+        output.message(
+            "keep your present recovery file, because older snapshots in an archive need the old secret",
+        );
     }
     output.result(
         &json!({ "file": path.to_string_lossy(), "forgotten": removed, "still_needed": kept }),
@@ -126,19 +130,6 @@ fn check_definitions(config: &Config, kept: &Secrets) -> Result<(), Failure> {
     };
     Err(Failure::new(exit::USAGE, what)
         .with_hint("restart this node, so that it uses the new secret, and run the command again"))
-}
-
-/// Refuses to forget a secret that archived snapshots may need, unless a recovery file has it beside the new one.
-fn check_exported(selection: &Selection) -> Result<(), Failure> {
-    let client = selection.client()?;
-    if client.get(routes::ARCHIVE)?.is_none() || client.post(routes::CHECK_EXPORT, &())? {
-        return Ok(());
-    }
-    Err(Failure::new(
-        exit::USAGE,
-        "archived snapshots may need the old secret, and no current recovery file has it",
-    )
-    .with_hint("first run `snapctl key export --recovery --to FILE`"))
 }
 
 fn used(all: &[ServiceKeys]) -> BTreeSet<KeyId> {

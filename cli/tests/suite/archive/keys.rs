@@ -62,6 +62,9 @@ fn an_archive_needs_a_recovery_file_and_a_new_secret_needs_another() {
     let folder = path("archive");
     let (code, said) = attempt(&cluster, 0, &["archive", "set", &folder, "--yes"]);
     assert!(code == 2 && said.contains("--recovery-to") && !bench.path("archive").exists(), "{said}");
+    let (code, said) =
+        attempt(&cluster, 0, &["archive", "set", &folder, "--recovery-to", &path("archive/key")]);
+    assert!(code == 2 && said.contains("inside the archive"), "{said}");
     archive(&cluster, 0, &["set", &folder, "--recovery-to", &path("first")]);
     cluster.kill(0);
     archive(&cluster, 1, &["set", &folder]);
@@ -166,6 +169,32 @@ fn a_removal_fails_the_check_until_every_key_that_the_node_knew_is_changed() {
     cluster.wait_for_peers(0);
     cluster.try_at(0, &["key", "change", "counter"]).unwrap();
     cluster.wait("the new key", || remaining(&cluster, 1).is_empty().then_some(()));
+    wait_for_check(&cluster, 0);
+}
+
+#[test]
+fn pcs_that_have_each_made_their_own_new_secret_keep_the_one_that_they_share() {
+    let mut cluster = Cluster::start(2, &[]);
+    for node in 0..2 {
+        change_secret(&cluster, &[node]);
+        restart(&mut cluster, node);
+    }
+    cluster.wait_for_peers(0);
+    let (code, said) = attempt(&cluster, 0, &["key", "forget"]);
+    assert!(code == 2 && said.contains("not known to be on node-2"), "{said}");
+}
+
+#[test]
+fn an_outdated_recovery_file_fails_the_check_without_an_archive_too() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::start(1, &[]);
+    wait_for_check(&cluster, 0);
+    export(&cluster, &bench.path("first"));
+    change_secret(&cluster, &[0]);
+    restart(&mut cluster, 0);
+    assert_eq!(problems(&cluster, 0, "snapctl key export --recovery --to FILE").len(), 1);
+    assert_eq!(attempt(&cluster, 0, &["key", "forget"]).0, 2);
+    export(&cluster, &bench.path("second"));
     wait_for_check(&cluster, 0);
 }
 

@@ -82,3 +82,17 @@ fn a_removed_node_keeps_the_secret_until_a_holder_of_it_answers() {
     start_removed(&cluster, 1);
     assert!(!file(&cluster, 1, "cluster.secret").exists());
 }
+
+#[test]
+fn a_removed_node_keeps_a_secret_file_that_a_member_uses_too() {
+    let mut cluster = Cluster::planned(3, &[]);
+    let shared = file(&cluster, 1, "cluster.secret");
+    let text = fs::read_to_string(cluster.config(2)).unwrap();
+    fs::write(cluster.config(2), text.replace("\"cluster.secret\"", &format!("'{}'", shared.display())))
+        .unwrap();
+    (0..3).for_each(|node| cluster.spawn(node));
+    wait_until_healthy(&cluster, &[0, 1, 2]);
+    cluster.try_at(0, &["remove", "node-3", "--yes"]).unwrap();
+    wait_for_exit(&mut cluster, 2);
+    assert!(shared.exists(), "{}", cluster.log(2));
+}

@@ -35,12 +35,23 @@ fn memory_that_no_standby_can_resume_leads_to_a_boot_of_the_newest_disk() {
 }
 
 #[test]
+fn a_guest_syncs_before_a_shutdown_leaves_it_to_a_standby_that_must_boot_it() {
+    let mut counter = on_pcs(2, &ASYNC);
+    fake_vm::set_handicap(&counter.config(1), Some(Handicap::OldCpu));
+    counter.wait_for_durability(0);
+    assert_eq!(counter.tell("cache 3 0"), "ok");
+    shut_down(&mut counter, 0);
+    assert_eq!(counter.tell("list"), "3 ok");
+}
+
+#[test]
 fn a_pc_that_has_shut_down_first_resumes_its_older_state_only_on_an_order() {
     let mut counter = on_pcs(3, &ASYNC);
     counter.write_to_disk(2);
     counter.wait_for_durability(0);
     shut_down(&mut counter, 1);
-    shut_down(&mut counter, 2);
+    // This PC is not on the UPS, and so has no record that the primary has outlived it.
+    counter.kill(2);
     counter.write_to_disk(4);
     shut_down(&mut counter, 0);
     counter.restart(1);

@@ -144,14 +144,16 @@ impl Departure {
             }
         }
         let deadline = Instant::now() + limits::COPY_TIMEOUT;
-        while is_copied.contains(&false) {
-            let Ok(Some(Ok((member, tags)))) = timeout_at(deadline, asking.join_next()).await else { break };
-            for (file, is_copied) in files.iter().zip(&mut is_copied) {
-                *is_copied |=
-                    tags.as_ref().is_some_and(|tags| file.is_copied(tags, member, self.key.node_id()));
+        // One member's copy is no reason to erase a file that another member uses, so every answer counts.
+        let mut is_shared = vec![false; files.len()];
+        while let Ok(Some(Ok((member, tags)))) = timeout_at(deadline, asking.join_next()).await {
+            let Some(tags) = tags else { continue };
+            for (index, file) in files.iter().enumerate() {
+                is_copied[index] |= file.is_copied(&tags, member, self.key.node_id());
+                is_shared[index] |= tags.contains(&file.file_tag());
             }
         }
-        is_copied
+        is_copied.into_iter().zip(is_shared).map(|(is_copied, is_shared)| is_copied && !is_shared).collect()
     }
 }
 

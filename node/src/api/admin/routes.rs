@@ -124,6 +124,8 @@ routes! {
     FORGET_KEYS: Post<ServiceCall, KeysForgotten> = "/v1/keys/forget";
     /// Records the last export of a recovery file, and tells whether some exported file is current.
     CHECK_EXPORT: Post<(), bool> = "/v1/keys/exported";
+    /// Fails unless this node may remove older secrets from a service's file, or without a name from the cluster's.
+    CHECK_FORGET: Post<Option<ServiceName>, ()> = "/v1/keys/check-forget";
     /// Issues a single-use join token.
     INVITE: Post<InviteCall, Warned<Invited>> = "/v1/invite";
     /// Issues a single-use join token for a witness.

@@ -74,21 +74,26 @@ pub(crate) async fn key_concerns(state: &AdminState) -> Vec<KeyConcern> {
 }
 
 async fn of_recovery_file(state: &AdminState) -> Option<KeyConcern> {
-    state.archiver.report()?;
+    let has_archive = state.archiver.report().is_some();
+    if !has_archive && !state.definitions.has_export() {
+        return None;
+    }
+    let subject = if has_archive { "the archive" } else { "the cluster" };
     let definitions = state.definitions.clone();
     let config = state.config.clone();
     let (what, step) = match blocking(move || Ok(definitions.has_recovery_file(&config)?)).await {
         Ok(true) => return None,
         Ok(false) => (
-            "the archive has no current recovery file".to_owned(),
+            format!("{subject} has no current recovery file"),
             "run `snapctl key export --recovery --to FILE` on this node, and keep the file away from the nodes",
         ),
         Err(failure) => (
-            format!("cannot tell whether the archive has a current recovery file: {}", failure.error),
+            format!("cannot tell whether {subject} has a current recovery file: {}", failure.error),
             "repair or restore that file",
         ),
     };
-    let public = "The archive has no current recovery file, so it may be unreadable once the nodes are lost.";
+    let public =
+        "There is no current recovery file, so the snapshots may be unreadable once the nodes are lost.";
     Some(KeyConcern { impact: Impact::Fault, public, what, step: step.to_owned() })
 }
 
@@ -96,7 +101,7 @@ fn of_rotation(state: &AdminState, rotation: &Rotation, cause: Cause) -> KeyConc
     let (key, step) = match rotation {
         Rotation::ChangeClusterSecret => (
             "the cluster's secret".to_owned(),
-            "run `snapctl key change` on one node, copy the secret file to the others, and restart each".to_owned(),
+            "run `snapctl key change` on one node only, copy its secret file to the other PCs, and restart each".to_owned(),
         ),
         Rotation::ForgetClusterSecret => (
             "a former secret of the cluster".to_owned(),

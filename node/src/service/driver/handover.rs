@@ -13,7 +13,7 @@ use crate::service::command::Answer;
 use crate::service::jobs::peers;
 use crate::service::output::Target;
 use crate::service::types::Symptom;
-use crate::service::vm::VmCommand;
+use crate::service::vm::{VmCommand, sync_briefly};
 
 /// How long a guest on a full disk gets to continue on the freed reserve.
 const RESERVE_MS: u64 = 3_000;
@@ -253,7 +253,13 @@ impl Driver {
         }
         match step {
             Step::Snapshot => self.save(false),
-            Step::LastSnapshot => self.save(true),
+            Step::LastSnapshot => {
+                // The successor boots the disk if it cannot resume the memory.
+                if self.handover.is_shutdown() && self.policy.cold_boot && !self.machine.is_logging() {
+                    self.vm.send(VmCommand::With(Box::new(sync_briefly)));
+                }
+                self.save(true);
+            }
             Step::LastCheckpoint => {
                 if !self.vm.send(VmCommand::LastCheckpoint) {
                     self.await_commit(None);

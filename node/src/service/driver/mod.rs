@@ -229,7 +229,7 @@ impl Driver {
         } else if run_log.has_log().unwrap_or_else(|| logs::exists(&settings.store, &settings.service)) {
             machine.sync_mode().leave(None);
         }
-        machine.note_missed_term(parts.machine.node, run_log.missed_term());
+        machine.recall_missed_term(run_log.missed_term());
         if let Some(end) = run_log.replaced_end() {
             machine.sync_mode().note_replaced_end(end);
         }
@@ -454,6 +454,7 @@ impl Driver {
     fn tick_admission(&mut self) {
         let has_unmerged = self.merging.merger.has_unmerged();
         let has_changed = self.admission.update(&mut self.cx, &self.machine, &self.host, has_unmerged);
+        self.cx.log.set_unsaved(self.admission.holds_output());
         // A handover routes the clients itself.
         if has_changed && !self.handover.is_active() {
             self.route_clients(self.machine.following());

@@ -5,8 +5,8 @@ use sustain_proto::NodeId;
 
 use super::Driver;
 use crate::config::DurabilityMode;
-use crate::logic::Input;
 use crate::logic::branches::PeerAnswer;
+use crate::logic::{Input, Presence};
 use crate::service::jobs::host::printable;
 use crate::service::types::{Addendum, Flag, Notes, UnreadableLog};
 
@@ -14,7 +14,8 @@ impl Driver {
     pub(super) fn notes(&self) -> Notes {
         Notes {
             proof: self.host.proof(),
-            missed_term: self.machine.missed_term(),
+            missed_term: self.machine.presence().missed,
+            followed_term: self.machine.presence().followed,
             guarantee: self.own_guarantee(),
             life: self.local.life(self.cx.now_ms()),
             since_seq: self.local.since_seq,
@@ -61,7 +62,10 @@ impl Driver {
         match addendum {
             Addendum::None => {}
             Addendum::Notes(notes) => {
-                self.machine.note_missed_term(from, notes.missed_term);
+                self.machine.note_presence(
+                    from,
+                    Presence { missed: notes.missed_term, followed: notes.followed_term },
+                );
                 self.cx.notes.insert(from, notes);
             }
             Addendum::LogEnd(end) => self.machine.sync_mode().note_reported_end(end),

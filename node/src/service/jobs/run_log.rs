@@ -92,8 +92,8 @@ impl RunLog {
             self.replaced_end = machine.replaced_log_end();
             self.replaced_file.write(&cx.tasks, &self.replaced_end);
         }
-        if self.missed_term != machine.missed_term() {
-            self.missed_term = machine.missed_term();
+        if self.missed_term != machine.presence().missed {
+            self.missed_term = machine.presence().missed;
             self.missed_file.write(&cx.tasks, &self.missed_term);
         }
         let period_ms = if has_vm { PRIMARY_SAVE_MS } else { STANDBY_SAVE_MS };

@@ -167,6 +167,8 @@ pub(crate) struct SharedLog {
     pub(crate) passage: Mutex<Option<(Passage, Instant)>>,
     /// An update is on trial, so output waits even in a mode without a log.
     is_on_trial: AtomicBool,
+    /// So it does while no snapshot can be stored.
+    is_unsaved: AtomicBool,
     /// A guest on the LAN has sent data since the driver last cleared this flag.
     pub(crate) has_lan_traffic: AtomicBool,
 }
@@ -293,14 +295,26 @@ impl SharedLog {
         TrialHold(self.clone())
     }
 
+    /// Holds all output of a guest without a log while it cannot be saved, and releases it afterwards.
+    pub(crate) fn set_unsaved(&self, is_unsaved: bool) {
+        let was_unsaved = self.is_unsaved.swap(is_unsaved, SeqCst);
+        if was_unsaved && !self.durability().has_log() {
+            self.release_without_log();
+        }
+    }
+
+    fn holds_without_log(&self) -> bool {
+        self.is_on_trial.load(SeqCst) || self.is_unsaved.load(SeqCst)
+    }
+
     fn ticket_without_log(&self) -> u64 {
-        // In this order, the release at the trial's end covers the ticket.
+        // In this order, the release at the hold's end covers the ticket.
         let next = self.begun.load(SeqCst) + 1;
-        if self.is_on_trial.load(SeqCst) { next } else { 0 }
+        if self.holds_without_log() { next } else { 0 }
     }
 
     fn release_without_log(&self) {
-        if !self.is_on_trial.load(SeqCst) {
+        if !self.holds_without_log() {
             self.release(self.begin());
         }
     }

@@ -28,6 +28,9 @@ pub(crate) struct Notes {
     /// The term that went on after the node's last shutdown, until it hears a primary again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) missed_term: Option<Term>,
+    /// The last term that the node has followed since its start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) followed_term: Option<Term>,
     /// The mode whose promise the primary's committed state keeps now. This and the further fields are the primary's.
     pub(crate) guarantee: DurabilityMode,
     pub(crate) life: Life,
@@ -103,6 +106,7 @@ mod tests {
             Notes {
                 proof: None,
                 missed_term: None,
+                followed_term: None,
                 guarantee: DurabilityMode::Sync,
                 life: Life::Silent,
                 since_seq: 41,

@@ -8,7 +8,7 @@ use sustain_store::error_chain;
 use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, Power, Vm};
 use tokio::sync::oneshot;
 
-use crate::limits::GUEST_SYNC_PATIENCE;
+use crate::limits::{GUEST_SYNC_PATIENCE, LAST_SYNC_PATIENCE, SAVING_POLL};
 
 /// The time between two attempts to reach a guest's agent.
 const RETRY_MS: u64 = 2_000;
@@ -81,6 +81,14 @@ fn sync(agent: &dyn GuestAgent, timeout: Duration) -> Result<(), GuestError> {
         // The guest is busy, and a freeze would stop its programs for as long.
         Err(error @ (GuestError::Deadline { .. } | GuestError::Silent { .. })) => Err(error),
         _ => agent.flush(),
+    }
+}
+
+/// Lets a guest write its cache back before a snapshot whose memory may be given up. Blocks briefly.
+pub(in crate::service) fn sync_briefly(vm: &mut dyn Vm) {
+    let attempt = start_sync(vm, LAST_SYNC_PATIENCE);
+    while attempt.as_ref().is_some_and(Attempt::is_awaited) {
+        thread::sleep(SAVING_POLL);
     }
 }
 

@@ -26,7 +26,7 @@ mod trial;
 
 pub(super) use backfill::Remainder;
 pub(super) use cancel::CancelOnDrop;
-pub(super) use errand::sync_and_answer;
+pub(super) use errand::{sync_and_answer, sync_briefly};
 pub(super) use errors::is_out_of_space;
 pub(super) use hot::HotLink;
 pub(super) use ingest::ingest_unsaved;
