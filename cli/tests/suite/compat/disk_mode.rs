@@ -84,7 +84,7 @@ impl Service {
         let mut command = run_of(&self.cluster.programs[0]);
         command.current_dir(self.bench.path("")).args(line.split(' '));
         command.arg("--config").arg(self.cluster.config(0));
-        self.surface.run_successfully(line, &mut command)
+        self.surface.run_without_agent(line, &mut command)
     }
 
     /// Writes new chunks from this offset on, until a voter has begun a pack of them. The first cuts may be too small
@@ -202,6 +202,8 @@ fn assert_recovers_from(source: &str) {
         assert_eq!(code, Some(0), "{printed}");
         cluster.spawn(0);
         wait_for_boot(&cluster);
+        // Only the export of a stopped service is known to be whole, because this guest cannot be told to sync.
+        cluster.wait("the stop", || cluster.at(0, &["service", "stop", SERVICE, "--force", "--yes"]));
         let image = bench.path("exported.raw");
         cluster.wait("an export", || cluster.at(0, &["export", SERVICE, "--to", image.to_str().unwrap()]));
         assert!(fs::read(image).unwrap() == fs::read(bench.path("snapshot.raw")).unwrap(), "{release:?}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, ExitStatus, Output};
 
 use serde_json::Value;
 use sustain_testkit::http::Response;
@@ -57,6 +57,18 @@ impl Surface {
     /// Like [`Self::run`], for a command that must succeed.
     pub(super) fn run_successfully(&mut self, name: &str, command: &mut Command) -> Value {
         let output = command.arg("--json").output().unwrap();
+        assert!(output.status.success(), "{name}: {output:?}");
+        self.add_output(name, &output)
+    }
+
+    /// Like [`Self::run_successfully`], with a guest that cannot be told to sync. Releases before 0.5.0 exited with 0
+    /// although the result might lack the guest's cache, and the changelog announces that this is 3 now.
+    pub(super) fn run_without_agent(&mut self, name: &str, command: &mut Command) -> Value {
+        let mut output = command.arg("--json").output().unwrap();
+        let said = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
+        if output.status.code() == Some(3) && said.contains("could not be told to sync") {
+            output.status = ExitStatus::default();
+        }
         assert!(output.status.success(), "{name}: {output:?}");
         self.add_output(name, &output)
     }
