@@ -71,7 +71,10 @@ fn a_purge_frees_every_node_and_one_that_missed_it_joins_the_next_service_of_the
     for node in [0, STORAGE_ONLY] {
         count_up_to(&cluster, 1, node);
     }
-    cluster.wait("a pin", || cluster.at(STORAGE_ONLY, &["pin", "counter@latest"]));
+    cluster.wait("a pin", || {
+        let log = cluster.at(STORAGE_ONLY, &["log", "counter"])?;
+        cluster.at(STORAGE_ONLY, &["pin", log.as_array()?.last()?["id"].as_str()?])
+    });
     let purge = ["service", "delete", "counter", "--purge", "--yes"];
     let refused = snapctl()
         .args(purge)

@@ -57,5 +57,12 @@ pub(super) fn observe(program: &Path) -> Surface {
     for line in ["service check", "service ls", "service rm b"] {
         run("", &format!("{line} --config c/node-1/config.toml"));
     }
+    // With today's defaults there is no warning, so a weaker service shows that field under the recorded names.
+    let add = format!("service add {service} --force");
+    for (line, option) in
+        [(add.as_str(), Some("--tolerance=5")), ("service check --config c/node-1/config.toml", None)]
+    {
+        surface.run(line, run_of(program).current_dir(bench.path("")).args(line.split(' ')).args(option));
+    }
     surface
 }
