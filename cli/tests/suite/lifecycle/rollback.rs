@@ -44,7 +44,11 @@ fn a_rollback_and_the_state_that_it_left_survive_the_primary() {
     let mut counter = Counter::planned().rebasing().started();
     let (primary, standby) = (counter.primary(), counter.standby());
     let (old, seq) = counter.count_and_pin(standby, "before-upgrade");
-    counter.wait("a rebase that drops it", || (!counter.stored(primary).contains(&seq)).then_some(()));
+    counter.wait("a rebase that keeps only the pin of that time", || {
+        let stored = counter.stored(primary);
+        let has_later = stored.iter().any(|other| *other > seq + 1);
+        (has_later && stored.contains(&seq) && !stored.contains(&(seq + 1))).then_some(())
+    });
     counter.refused(standby, &to("2001-01-01"), 10, "that old");
     counter.refused(standby, &to("nonsense"), 10, "no snapshot or pin");
     counter.refused(standby, &to("ab"), 10, "4 digits");
