@@ -59,7 +59,7 @@ pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> R
         client.post(routes::REMOVE.untyped(), &RemoveCall { node: id, force: args.force, dry_run: false })?;
     output.result(&removed, |removed| format!("removed {}", shown(removed)))?;
     output.message(
-        "note: if only that node had your archive, run `snapctl archive set` here; `snapctl status` lists further steps",
+        "note: if only that node had your archive, run `snapctl archive set` here; `snapctl status` has further steps",
     );
     Ok(exit::SUCCESS)
 }

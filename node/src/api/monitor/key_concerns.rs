@@ -101,7 +101,7 @@ fn of_rotation(state: &AdminState, rotation: &Rotation, cause: Cause) -> KeyConc
     let (key, step) = match rotation {
         Rotation::ChangeClusterSecret => (
             "the cluster's secret".to_owned(),
-            "run `snapctl key change` on one node only, copy its secret file to the other PCs, and restart each".to_owned(),
+            "run `snapctl key change` on one PC only, copy its secret file to the others, and restart each".to_owned(),
         ),
         Rotation::ForgetClusterSecret => (
             "a former secret of the cluster".to_owned(),
