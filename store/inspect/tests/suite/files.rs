@@ -163,7 +163,11 @@ fn attributes_are_kept_without_privileges_or_devices() {
     assert_eq!((program.uid(), found("out/tmp").mode()), (found("root").uid(), 0o41_777));
     assert!(found("out/pipe").file_type().is_fifo());
     assert_eq!(names(&guest.path("out")), ["lost+found", "pipe", "tmp"]);
-    assert_eq!((copied.warnings.count, copied.problems.count), (3, 0), "the device and two sets of bits");
+    assert_eq!(
+        (copied.warnings.count, copied.problems.count),
+        (4, 0),
+        "the device, two sets of bits and the owner"
+    );
 
     let owned = guest.copy("/tmp/su", "owned", CopyOptions { keeps_owners: true, ..FORCE }).unwrap();
     if std::os::unix::fs::chown(guest.path("commands"), Some(70_000), None).is_ok() {
