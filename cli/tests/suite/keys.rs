@@ -215,9 +215,8 @@ fn a_created_service_changes_its_key_on_a_standby_and_then_fails_over() {
     let copy = bench.path("copy");
     let exported = cluster.try_at(0, &["key", "export", "counter", "--to", copy.to_str().unwrap()]).unwrap();
     assert_eq!(exported["keys"], serde_json::json!([new]));
-    let log = cluster.try_at(0, &["log", "counter"]).unwrap();
-    let newest = log.as_array().unwrap().last().unwrap()["id"].as_str().unwrap();
-    cluster.try_at(0, &["diff", newest, newest]).unwrap();
+    let (code, stderr, _) = for_all(&[cluster.config(0)], &["diff", "counter@latest", "counter@latest"]);
+    assert!(code == Some(3) && stderr.contains("other nodes may have newer snapshots"), "{stderr}");
 }
 
 #[test]
