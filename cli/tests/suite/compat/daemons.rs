@@ -41,6 +41,9 @@ pub(super) fn observe(daemon: &Path, client: &Path) -> Surface {
     let bench = Bench::new();
     let mut cluster = planned_with(daemon, &example(&bench), &["--type", "0"]);
     for node in 0..4 {
+        if client != daemon {
+            keep_former_defaults(&cluster.config(node.into()));
+        }
         enable_http(&cluster, node);
         cluster.spawn(node);
     }
@@ -54,15 +57,25 @@ pub(super) fn observe(daemon: &Path, client: &Path) -> Surface {
     observation.surface
 }
 
+const FORMER_DEFAULTS: &str = "defaults = \"0.4\"\n";
+
+/// Gives the service the defaults that it keeps in an upgrade. A released `join` adopts no service with newer ones.
+fn keep_former_defaults(config: &Path) {
+    let text = fs::read_to_string(config).unwrap();
+    let with_key = format!("{FORMER_DEFAULTS}client-addresses = ");
+    fs::write(config, text.replace("client-addresses = ", &with_key)).unwrap();
+}
+
 impl Observation<'_> {
-    /// A node's configuration as its client reads it. The first release's lacks a key that a new service needs.
+    /// A node's configuration as its client reads it, without the keys that a release may lack.
     fn client_config(&self, node: usize) -> PathBuf {
         let path = self.cluster.config(node);
         if self.client == self.cluster.programs[node] {
             return path;
         }
         let copy = path.with_file_name("client.toml");
-        fs::write(&copy, fs::read_to_string(path).unwrap().replace("client-addresses = ", "# ")).unwrap();
+        let text = fs::read_to_string(path).unwrap().replace(FORMER_DEFAULTS, "");
+        fs::write(&copy, text.replace("client-addresses = ", "# ")).unwrap();
         copy
     }
 
