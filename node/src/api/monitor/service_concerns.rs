@@ -107,7 +107,8 @@ pub(super) fn application(vitals: &Sample, Primary { name, conditions, life, .. 
             "The guest has no address on the LAN.",
             "Check the DHCP server.",
         )),
-        Some(report @ Docker::Lists(containers)) => {
+        Some(report @ Docker::Lists { .. }) => {
+            let containers = report.containers().unwrap_or_default();
             for container in report.failing().take(LISTED_MAX) {
                 let what = format!("The container {}.", container.describe());
                 let command = format!("snapctl logs {service} {}", container.name);
