@@ -37,3 +37,18 @@ fn the_unit_gives_the_node_precedence_over_other_programs() {
     // The defaults are 100 and 0.
     assert!(number_in_unit("CPUWeight") >= 1_000 && number_in_unit("Nice") <= -10);
 }
+
+#[test]
+fn the_unit_raises_the_limits_on_socket_buffers_and_never_lowers_them() {
+    let unit = include_str!("../../../packaging/sustain.service");
+    let line = unit.lines().find(|line| line.contains("mem_max") && !line.starts_with('#')).unwrap();
+    let script = line.strip_prefix("ExecStartPre=-+/bin/sh -c '").unwrap().strip_suffix('\'').unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let script = script.replace("$$", "$").replace("/proc/sys/net/core", directory.path().to_str().unwrap());
+    let limits = ["rmem_max", "wmem_max"].map(|name| directory.path().join(name));
+    for (before, after) in [("212992\n", "4194304\n"), ("8388608\n", "8388608\n")] {
+        limits.iter().for_each(|limit| fs::write(limit, before).unwrap());
+        output(Command::new("sh").args(["-c", &script])).unwrap();
+        assert_eq!(limits.each_ref().map(|limit| fs::read_to_string(limit).unwrap()), [after; 2]);
+    }
+}

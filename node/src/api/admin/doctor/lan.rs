@@ -18,7 +18,7 @@ pub(super) fn examine(node: &NodeSettings, peers: &[Peer]) -> Vec<Finding> {
         findings.push(Finding::warning(
             "lan",
             what,
-            format!("`{command}`; the package's lan.conf does that at each start"),
+            format!("`{command}`; the package's unit with lan.conf does that at each start"),
         ));
     }
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
