@@ -91,6 +91,7 @@ pub(crate) enum Command {
     Completions(commands::completions::CompletionsArgs),
     ManPages(commands::completions::ManPagesArgs),
     DemoCounter(crate::demo::counter::CounterArgs),
+    Discover(commands::discover::DiscoverArgs),
     DiskServer(commands::disk_server::DiskServerArgs),
 }
 

@@ -120,6 +120,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
             commands::demo::run(args, output)
         }
         Command::DemoCounter(args) => demo::counter::run(&args),
+        Command::Discover(args) => commands::discover::run(&args),
         Command::DiskServer(args) => commands::disk_server::run(&args),
     }
 }

@@ -75,12 +75,15 @@ pub use replication::driver::{BranchView as LineView, ReplicationStatus as Keepi
 pub mod internal {
     pub use crate::cluster::control::service_of;
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
-    pub use crate::cluster::paths::sent_bytes;
+    pub use crate::cluster::paths::{packet_sizes, sent_bytes, socket_buffers};
     pub use crate::cluster::uploads::open_input;
     pub use crate::cluster::witnesses::witnesses;
     pub use crate::membership::driver::copies::{Departure, SecretFile};
     pub use crate::membership::witness::{Ports, Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
     pub use crate::net::delay_window::DelayWindow;
+    pub use crate::net::discovery::search::search_lan;
     pub use crate::net::forward::Grant;
+    pub use crate::net::paths::echo::PacketSizes;
+    pub use crate::net::quic::SocketBuffers;
     pub use crate::replication::driver::reproduction::LogSource;
 }

@@ -480,6 +480,29 @@ pub(crate) const FASTER_PATH_MS: u64 = 10;
 /// Interval between lookups of this node's own addresses.
 pub(crate) const SURVEY_MS: u64 = 30_000;
 
+/// Interval between two checks whether a peer is missing, and so the least between two searches of the LAN. Known
+/// addresses answer sooner.
+pub(crate) const DISCOVERY_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long one process searches the LAN. The next one starts with an empty cache, and with frequent queries.
+pub(crate) const DISCOVERY_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Maximum heap and stacks of that process.
+pub(crate) const DISCOVERY_MEMORY_BYTES_MAX: u64 = 32 << 20;
+
+/// Maximum addresses from the LAN that are pinged for one peer.
+pub(crate) const DISCOVERED_ADDRESSES_MAX: usize = 4;
+
+/// The size of datagram that QUIC needs on every path (RFC 9000, section 14).
+pub const DATAGRAM_BYTES_MIN: usize = 1_200;
+
+/// Pairs of a large and a small echo that test a path. If a fifth of all round trips fail, the large ones are all lost
+/// by chance less than once in 10^8 tests.
+pub(crate) const ECHO_ROUNDS: u64 = 12;
+
+/// Interval between those pairs.
+pub(crate) const ECHO_INTERVAL_MS: u64 = 250;
+
 /// Maximum joining nodes that a relay passes on at once.
 pub(crate) const GUESTS_MAX: usize = 16;
 

@@ -9,6 +9,7 @@ pub(crate) mod copy;
 pub(crate) mod declare_lost;
 pub(crate) mod demo;
 pub(crate) mod diff;
+pub(crate) mod discover;
 pub(crate) mod disk_server;
 pub(crate) mod doctor;
 pub(crate) mod drain;

@@ -1,6 +1,8 @@
 //! Daemons in network namespaces, under network and machine faults. After each fault, every node gathers every
 //! durable snapshot bit for bit.
 
+mod addresses;
+
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -39,7 +39,7 @@ use crate::membership::witness::{Ports, Restriction};
 use crate::net::exchange::{self, Exchange};
 use crate::net::forward::{self, ForwardStream};
 use crate::net::paths::host;
-use crate::net::{Net, duplicates, frames, quic};
+use crate::net::{Net, discovery, duplicates, frames, quic};
 use crate::recovery::gather;
 use crate::recovery::remote::{self, RemoteSnapshot};
 use crate::recovery::renamed;
@@ -125,6 +125,7 @@ impl Cluster {
         let tasks = Tasks::new(runtime);
         let stop = Arc::new(tasks.stop_on_drop());
         let observer = Arc::new(Observer(handler.clone()));
+        let searcher = paths.discovery.clone();
         let (net, endpoint) = Net::new(socket, &config, paths, tasks, observer.clone())?;
         net.restrict(store_format::versions(config.tuning.versions, &store))?;
         // Read from disk before any task starts, so that a node that cannot start never contacts its peers.
@@ -136,6 +137,7 @@ impl Cluster {
         let layers = Arc::new(Layers { net, membership, transfers, replication, handler });
         layers.net.tasks.spawn(accept::run(layers.clone(), endpoint));
         layers.net.tasks.spawn(store_format::follow(layers.clone()));
+        layers.net.tasks.spawn(discovery::run(layers.net.clone(), searcher, config.own.address, address));
         let peers = layers.net.peers.ids().len();
         tracing::info!(cluster = layers.net.cluster, node = %layers.net.id, %address, peers, "joined");
         Ok(Self { layers, address, _stop: stop })

@@ -3,6 +3,7 @@
 pub(crate) mod tuning;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -109,11 +110,13 @@ pub struct PathConfig {
     pub host_names: BTreeMap<NodeId, Address>,
     /// Whether this node relays packets between members that have no direct path.
     pub relay: bool,
+    /// The program that searches the LAN for peers, with its first arguments. Without one, there is no search.
+    pub discovery: Vec<OsString>,
 }
 
 impl Default for PathConfig {
     fn default() -> Self {
-        Self { addresses: Vec::new(), host_names: BTreeMap::new(), relay: true }
+        Self { addresses: Vec::new(), host_names: BTreeMap::new(), relay: true, discovery: Vec::new() }
     }
 }
 

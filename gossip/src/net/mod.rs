@@ -9,6 +9,7 @@ pub(crate) mod channel;
 pub(crate) mod congestion;
 pub(crate) mod connection_ids;
 pub(crate) mod delay_window;
+pub(crate) mod discovery;
 pub(crate) mod duplicate_log;
 pub(crate) mod duplicates;
 pub(crate) mod exchange;
@@ -52,7 +53,7 @@ use inbound::Inbound;
 use links::Links;
 use paths::Paths;
 use peers::Peers;
-use quic::Endpoints;
+use quic::{Endpoints, SocketBuffers};
 use reachability::Reachability;
 use tls::Pinned;
 use uplink::Uplink;
@@ -79,6 +80,7 @@ pub(crate) struct Net {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) bans: Bans,
     pub(crate) uplink: Arc<Uplink>,
+    pub(crate) buffers: SocketBuffers,
     observer: Arc<dyn NetObserver>,
     requests: AtomicU64,
     started: Instant,
@@ -95,7 +97,7 @@ impl Net {
     ) -> Result<(Arc<Self>, Endpoint), StartError> {
         let pinned = Arc::<Pinned>::default();
         let (uplink, reachability) = (Arc::new(Uplink::new(&config.share)), Arc::<Reachability>::default());
-        let udp = quic::socket(socket, config)?;
+        let (udp, buffers) = quic::socket(socket, config)?;
         let paths = Arc::new(Paths::new(&udp, config, paths, uplink.clone())?);
         let server = quic::server_config(&config.key, pinned.clone(), &config.tuning)?;
         let endpoints = Endpoints::new(&udp, &paths, config, server.clone())?;
@@ -122,6 +124,7 @@ impl Net {
             reachability,
             bans: Bans::default(),
             uplink,
+            buffers,
             observer,
             requests: AtomicU64::new(0),
             started: Instant::now(),

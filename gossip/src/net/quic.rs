@@ -9,7 +9,7 @@ use quinn::{
     TransportConfig, VarInt,
 };
 use ring::rand::{SecureRandom, SystemRandom};
-use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
+use rustix::net::sockopt;
 use sustain_proto::NodeId;
 use sustain_proto::join::JOIN_ALPN;
 use sustain_proto::wire::Lane;
@@ -88,21 +88,36 @@ impl Endpoints {
     }
 }
 
+/// The sizes that the kernel has granted to a socket, which may be less than the node has asked for.
+#[derive(Debug, Clone, Copy)]
+pub struct SocketBuffers {
+    /// The size of the receive buffer.
+    pub receive_bytes: usize,
+    /// The size of the send buffer.
+    pub send_bytes: usize,
+}
+
+fn enlarge_buffers(socket: &UdpSocket) -> std::io::Result<SocketBuffers> {
+    sockopt::set_socket_recv_buffer_size(socket, limits::SOCKET_BUFFER_BYTES)?;
+    sockopt::set_socket_send_buffer_size(socket, limits::SOCKET_BUFFER_BYTES)?;
+    // Linux reports twice the size, because it adds room for its own records: socket(7).
+    Ok(SocketBuffers {
+        receive_bytes: sockopt::socket_recv_buffer_size(socket)? / 2,
+        send_bytes: sockopt::socket_send_buffer_size(socket)? / 2,
+    })
+}
+
 /// Prepares a bound socket for QUIC.
 pub(crate) fn socket(
     socket: UdpSocket,
     config: &ClusterConfig,
-) -> Result<Arc<dyn AsyncUdpSocket>, StartError> {
+) -> Result<(Arc<dyn AsyncUdpSocket>, SocketBuffers), StartError> {
     let address = socket.local_addr().unwrap_or(config.listen);
     let listen = |source| StartError::Listen { address, source };
     socket.set_nonblocking(true).map_err(listen)?;
-    let buffer = limits::SOCKET_BUFFER_BYTES;
-    let larger = set_socket_recv_buffer_size(&socket, buffer)
-        .and_then(|()| set_socket_send_buffer_size(&socket, buffer));
-    if let Err(error) = larger {
-        tracing::debug!(%error, "cannot resize the socket buffers; using the system defaults");
-    }
-    quinn::default_runtime().ok_or(StartError::NoRuntime)?.wrap_udp_socket(socket).map_err(listen)
+    let buffers = enlarge_buffers(&socket).map_err(listen)?;
+    let runtime = quinn::default_runtime().ok_or(StartError::NoRuntime)?;
+    Ok((runtime.wrap_udp_socket(socket).map_err(listen)?, buffers))
 }
 
 /// Gives an inbound connection a congestion setting of its own, and the stream window of `forward`.

@@ -40,6 +40,7 @@ impl NodeSettings {
         let mut paths = PathConfig::default();
         (paths.addresses, paths.host_names) = (self.own_addresses(), self.host_names.clone());
         paths.relay = self.options.relay.unwrap_or(paths.relay);
+        paths.discovery = vec!["/proc/self/exe".into(), "discover".into()];
         paths
     }
 

@@ -4,8 +4,10 @@ use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::Value;
+use sustain_proto::human::Size;
 use sustain_testkit::host::{Need, lacks};
 
 use super::{at, text};
@@ -146,4 +148,44 @@ fn no_program_runs_on_a_node_that_does_not_allow_it() {
     cluster.wait("the missing consent", || is_reported().then_some(()));
     let calls = fs::read_to_string(calls).unwrap();
     assert!(!calls.is_empty() && !calls.contains("/refusing"), "{calls}");
+}
+
+/// Connections that are open survive such a path, because heartbeats are small. No new one can be opened.
+#[test]
+fn a_path_that_drops_large_packets_is_named() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 2).unwrap();
+    let doctor = |cluster: &Cluster| Report::of(&mut at(cluster, 0, &[]));
+    (0..2).for_each(|node| cluster.spawn(node));
+    cluster.wait("the peer", || doctor(&cluster).has("peer", "ok", "node-2").then_some(()));
+    let is_named = |cluster: &Cluster| {
+        let report = doctor(cluster);
+        (report.has("peer", "failure", "drops packets of 1200 bytes") && !report.has("peer", "ok", ""))
+            .then_some(())
+    };
+    let chain = "type filter hook output priority 0; meta length > 1124 drop;";
+    cluster.network().run(1, &["nft", &format!("table inet mtu {{ chain out {{ {chain} }}; }}")]);
+    cluster.wait_up_to(Duration::from_secs(90), "a finding about the open connection", || is_named(&cluster));
+    cluster.kill(1);
+    cluster.wait("the lost peer", || {
+        doctor(&cluster).has("peer", "failure", "snapctl remove node-2").then_some(())
+    });
+    cluster.spawn(1);
+    cluster.wait_up_to(Duration::from_secs(90), "a finding without a connection", || is_named(&cluster));
+}
+
+#[test]
+fn the_granted_socket_buffers_are_reported() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.wait("the node", || cluster.status(0));
+    let granted = |limit| {
+        let text = fs::read_to_string(format!("/proc/sys/net/core/{limit}")).unwrap();
+        text.trim().parse::<u64>().unwrap().min(2 << 20)
+    };
+    let [receive, send] = ["rmem_max", "wmem_max"].map(granted);
+    let level = if receive.min(send) == 2 << 20 { "ok" } else { "warning" };
+    let sizes = format!("{} for receiving and {} for sending", Size(receive), Size(send));
+    Report::of(&mut at(&cluster, 0, &[])).assert("buffers", level, &sizes);
 }

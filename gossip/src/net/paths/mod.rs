@@ -3,6 +3,7 @@
 //! QUIC dials a peer at a virtual address that never changes. The `socket` asks the `router` where such a packet goes,
 //! and the `finder` keeps the router up to date, so connections survive a change of path. This file drives the finder.
 
+pub(crate) mod echo;
 mod finder;
 mod frame;
 #[cfg(any(test, feature = "testing"))]
@@ -17,6 +18,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{AsyncUdpSocket, Connection};
@@ -33,6 +35,7 @@ use crate::error::StartError;
 use crate::limits;
 use crate::net::Net;
 use crate::net::uplink::Uplink;
+use echo::PacketSizes;
 use finder::{Finder, Hints, PathAction};
 pub(crate) use frame::Side;
 use frame::{HopKey, Virtual, short};
@@ -61,6 +64,8 @@ pub(crate) struct Paths {
     finder: Mutex<Finder>,
     key: Ed25519KeyPair,
     config: PathConfig,
+    /// The address or host name of each peer that the configuration lists.
+    configured: BTreeMap<NodeId, Address>,
     /// Addresses from an earlier run, until their peer is added.
     remembered: Mutex<BTreeMap<NodeId, Vec<Address>>>,
     /// The members, this node included, whose addresses are being looked up.
@@ -100,11 +105,15 @@ impl Paths {
         let names = names.take(sustain_proto::limits::NODE_HOST_NAMES_MAX).cloned().collect();
         let mut finder = Finder::new(me, names, cluster.tuning.probe_interval_ms, seed);
         finder.surveyed(host::own_addresses(&config.addresses, &[], socket.local));
+        let mut configured: BTreeMap<NodeId, Address> =
+            cluster.peers.iter().map(|peer| (peer.id, peer.address.into())).collect();
+        configured.extend(config.host_names.clone());
         Ok(Self {
             socket: Arc::new(socket),
             finder: Mutex::new(finder),
             key: cluster.key.pair().ok_or(StartError::Random)?,
             config,
+            configured,
             remembered: Mutex::default(),
             looking_up: Mutex::default(),
             probes: Mutex::new(Some(probes)),
@@ -144,6 +153,11 @@ impl Paths {
     /// Records that a peer has answered a membership probe.
     pub(crate) fn confirm(&self, peer: NodeId) {
         self.finder.lock().confirm(peer, self.socket.now_ms());
+    }
+
+    /// Takes the addresses that a search of the LAN has found for a peer.
+    pub(crate) fn discovered(&self, peer: NodeId, addresses: Vec<SocketAddr>) {
+        self.finder.lock().discovered(peer, addresses);
     }
 
     /// Tells the relays whether to pass joining nodes on to this one.
@@ -232,7 +246,7 @@ impl Net {
     /// Adds a peer's path, or changes its address in the roster.
     pub(crate) fn set_address(self: &Arc<Self>, peer: NodeId, listed: SocketAddr) {
         let remembered = self.paths.remembered.lock().remove(&peer).unwrap_or_default();
-        let hints = Hints { name: self.paths.config.host_names.get(&peer).cloned(), remembered };
+        let hints = Hints { configured: self.paths.configured.get(&peer).cloned(), remembered };
         self.with_finder(None, |finder, now_ms| finder.set_peer(peer, listed, hints, now_ms));
     }
 
@@ -241,6 +255,21 @@ impl Net {
         let caller =
             |peer| self.inbound.live(peer, Lane::Control).map(|connection| connection.remote_address());
         self.with_finder(None, |finder, now_ms| finder.tick(now_ms, caller));
+    }
+
+    /// Tests the path to a peer with large and small echoes. It needs no connection.
+    pub(crate) async fn packet_sizes(self: &Arc<Self>, peer: NodeId) -> PacketSizes {
+        let began_ms = self.paths.socket.now_ms();
+        let mut sizes = PacketSizes::Unknown;
+        for _ in 0..limits::ECHO_ROUNDS {
+            self.with_finder(None, |finder, now_ms| finder.echo(peer, now_ms));
+            tokio::time::sleep(Duration::from_millis(limits::ECHO_INTERVAL_MS)).await;
+            sizes = self.paths.finder.lock().echoes(peer).judge(began_ms, self.paths.socket.now_ms());
+            if sizes == PacketSizes::Sufficient {
+                break;
+            }
+        }
+        sizes
     }
 
     /// Handles path probes until the cluster stops.

@@ -9,14 +9,25 @@ use sustain_proto::limits::NODE_HOST_NAMES_MAX;
 use sustain_proto::{Format, NodeId, bounded};
 
 use super::frame::PROBE_PREFIX;
-use crate::limits::{OBSERVED_ADDRESSES_MAX, OWN_ADDRESSES_MAX};
+use crate::limits::{DATAGRAM_BYTES_MIN, OBSERVED_ADDRESSES_MAX, OWN_ADDRESSES_MAX};
 
-/// With its signature and a relay header, a probe stays below QUIC's smallest datagram.
-const FORMAT: Format = Format { name: "path probe", magic: *b"SUSp", version: 1, bytes_max: 1_100 };
+/// Only a padded echo has the maximum size, which is that of QUIC's smallest datagram.
+const FORMAT: Format = Format {
+    name: "path probe",
+    magic: *b"SUSp",
+    version: 1,
+    bytes_max: DATAGRAM_BYTES_MIN - PROBE_PREFIX.len() - SIGNATURE_BYTES,
+};
 
 const SIGNATURE_BYTES: usize = 64;
 
-/// A ping or a pong.
+/// The padding of a large echo. Before it come the envelope, two IDs, a nonce, the variant and a length.
+pub(super) const PADDING_BYTES: usize = FORMAT.bytes_max - (6 + 2 * 32 + 10 + 1 + 2);
+
+/// Set in the nonce of an echo, so that its encoding has a fixed length.
+pub(super) const ECHO_NONCE_BIT: u64 = 1 << 63;
+
+/// A ping, an echo, or the answer to one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Probe {
     /// The sender, which signs.
@@ -30,13 +41,22 @@ pub(super) struct Probe {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Body {
     /// Asks for a pong. Unless it is a reply, it also asks for a ping on the same route.
-    Ping { is_reply: bool },
+    Ping {
+        is_reply: bool,
+    },
     Pong {
         /// The random number of the sender's process.
         instance: u64,
         /// The source address of a ping that was not relayed.
         observed: Option<SocketAddr>,
         announcement: Announcement,
+    },
+    /// Asks for a reply of the same size. Nodes before wire version 9 ignore it.
+    Echo {
+        padding: Vec<u8>,
+    },
+    EchoReply {
+        padding: Vec<u8>,
     },
 }
 
@@ -78,6 +98,14 @@ mod tests {
     use crate::identity::NodeKey;
 
     #[test]
+    fn a_large_echo_has_the_size_that_quic_needs() {
+        let key = NodeKey::generate().unwrap();
+        let body = Body::Echo { padding: vec![0; PADDING_BYTES] };
+        let probe = Probe { from: key.node_id(), to: key.node_id(), nonce: ECHO_NONCE_BIT, body };
+        assert_eq!(probe.seal(&key.pair().unwrap()).unwrap().len(), DATAGRAM_BYTES_MIN);
+    }
+
+    #[test]
     fn the_largest_pong_fits_and_no_changed_byte_passes() {
         let (key, address) = (NodeKey::generate().unwrap(), "[2001:db8::1]:65535".parse().unwrap());
         let name = format!("{}b.:65535", "a.".repeat(126)).parse().unwrap();
@@ -90,6 +118,7 @@ mod tests {
         let body = Body::Pong { instance: u64::MAX, observed: Some(address), announcement };
         let probe = Probe { from: key.node_id(), to: key.node_id(), nonce: u64::MAX, body };
         let mut bytes = probe.seal(&key.pair().unwrap()).unwrap().split_off(PROBE_PREFIX.len());
+        assert!(bytes.len() - SIGNATURE_BYTES <= 1_100, "the limit of wire versions 5 to 8");
         assert_eq!(Probe::open(&bytes, |_| true), Some(probe));
         assert_eq!(Probe::open(&bytes, |_| false), None);
         for at in 0..bytes.len() {

@@ -26,7 +26,8 @@ use rand::{RngCore, SeedableRng};
 use sustain_proto::NodeId;
 use sustain_proto::address::{Address, is_private};
 
-use super::probe::{Announcement, Body, Probe};
+use super::echo::Echoes;
+use super::probe::{Announcement, Body, ECHO_NONCE_BIT, PADDING_BYTES, Probe};
 use super::router::{Route, Selection};
 use crate::limits;
 use peer::Peer;
@@ -105,6 +106,30 @@ impl Finder {
             peer.resolve(addresses, now_ms);
             self.publish(id, now_ms);
         }
+    }
+
+    /// Takes the addresses that the LAN gives for a peer. Anyone may have sent them, so they start no round.
+    pub(super) fn discovered(&mut self, id: NodeId, mut addresses: Vec<SocketAddr>) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            addresses.truncate(limits::DISCOVERED_ADDRESSES_MAX);
+            peer.discovered = addresses;
+        }
+    }
+
+    /// Sends a large and a small echo on a peer's route.
+    pub(super) fn echo(&mut self, to: NodeId, now_ms: u64) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let Some(route) = peer.selection(now_ms).route else { return };
+        for padding_bytes in [PADDING_BYTES, 0] {
+            let nonce = self.random.next_u64() | ECHO_NONCE_BIT;
+            peer.await_pong(nonce, route, now_ms);
+            let body = Body::Echo { padding: vec![0; padding_bytes] };
+            self.actions.push(PathAction::Send(route, Probe { from: self.me, to, nonce, body }));
+        }
+    }
+
+    pub(super) fn echoes(&self, id: NodeId) -> Echoes {
+        self.peers.get(&id).map(|peer| peer.echoes).unwrap_or_default()
     }
 
     /// Takes this node's configured and interface addresses.
@@ -202,7 +227,8 @@ impl Finder {
 
     /// Whether a probe is worth the check of its signature.
     pub(super) fn wants(&self, probe: &Probe) -> bool {
-        let is_wanted = |peer: &Peer| matches!(probe.body, Body::Ping { .. }) || peer.awaits(probe.nonce);
+        let is_request = matches!(probe.body, Body::Ping { .. } | Body::Echo { .. });
+        let is_wanted = |peer: &Peer| is_request || peer.awaits(probe.nonce);
         probe.to == self.me && self.peers.get(&probe.from).is_some_and(is_wanted)
     }
 
@@ -231,6 +257,14 @@ impl Finder {
                 }
                 self.publish(from, now_ms);
             }
+            Body::Echo { padding } => {
+                if peer.pings.take(now_ms) {
+                    let body = Body::EchoReply { padding };
+                    self.actions
+                        .push(PathAction::Send(route, Probe { from: self.me, to: from, nonce, body }));
+                }
+            }
+            Body::EchoReply { padding } => peer.echo_reply(nonce, route, padding.len(), now_ms),
         }
     }
 
@@ -284,8 +318,8 @@ impl Finder {
 /// Addresses of a peer that the roster lacks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Hints {
-    /// Its host name in this node's configuration.
-    pub(super) name: Option<Address>,
+    /// Its address or host name in this node's configuration.
+    pub(super) configured: Option<Address>,
     /// From an earlier run or a token. The peer's announcement replaces them.
     pub(super) remembered: Vec<Address>,
 }

@@ -8,6 +8,7 @@ use sustain_proto::address::{Address, is_placeholder, is_private};
 
 use super::Hints;
 use crate::limits;
+use crate::net::paths::echo::Echoes;
 use crate::net::paths::frame::Virtual;
 use crate::net::paths::probe::Announcement;
 use crate::net::paths::router::{Route, Selection};
@@ -21,6 +22,8 @@ pub(super) struct Peer {
     announced: Option<Announcement>,
     resolved: Vec<SocketAddr>,
     resolved_ms: Option<u64>,
+    /// Its addresses according to the LAN. They are only pinged, and only during a search.
+    pub(super) discovered: Vec<SocketAddr>,
     /// The last direct address that answered.
     last_direct: Option<SocketAddr>,
     /// This node's address, as the peer sees it.
@@ -40,6 +43,7 @@ pub(super) struct Peer {
     /// The number of rounds since the last news.
     rounds: u32,
     pub(super) pings: RateLimiter,
+    pub(super) echoes: Echoes,
     published: Selection,
 }
 
@@ -52,6 +56,11 @@ pub(super) fn is_usable(address: SocketAddr) -> bool {
     address.port() != 0 && !is_special && Virtual::of(address).is_none()
 }
 
+/// Whether a path is enough faster than another to replace it.
+const fn is_much_faster(rtt_ms: u64, other_ms: u64) -> bool {
+    2 * rtt_ms + limits::FASTER_PATH_MS < other_ms
+}
+
 impl Peer {
     pub(super) fn new(listed: SocketAddr, hints: Hints, silence_ms: u64, now_ms: u64) -> Self {
         Self {
@@ -60,6 +69,7 @@ impl Peer {
             announced: None,
             resolved: Vec::new(),
             resolved_ms: None,
+            discovered: Vec::new(),
             last_direct: None,
             observed: None,
             route: None,
@@ -72,6 +82,7 @@ impl Peer {
             round_ms: now_ms,
             rounds: 0,
             pings: RateLimiter::new(limits::PINGS_AT_ONCE, limits::PINGS_PER_MINUTE, now_ms),
+            echoes: Echoes::default(),
             published: Selection::default(),
         }
     }
@@ -110,10 +121,30 @@ impl Peer {
     /// Takes the address in the roster.
     pub(super) fn list(&mut self, listed: SocketAddr, now_ms: u64) {
         self.listed = listed;
-        if is_usable(listed) && (self.proof.is_none() || !self.is_working(now_ms)) {
-            self.guess(listed);
+        if self.proof.is_none() || !self.is_working(now_ms) {
+            if let Some(first) = self.given().first() {
+                self.guess(*first);
+            }
         }
         self.hurry();
+    }
+
+    /// Its address in this node's configuration, and those of its host names.
+    fn configured(&self) -> impl Iterator<Item = SocketAddr> {
+        self.hints.configured.iter().filter_map(Address::ip).chain(self.resolved.iter().copied())
+    }
+
+    /// The addresses that operators have given, in the order of their precedence.
+    fn given(&self) -> Vec<SocketAddr> {
+        let mut seen = BTreeSet::new();
+        self.configured().chain([self.listed]).filter(|it| is_usable(*it) && seen.insert(*it)).collect()
+    }
+
+    /// Whether a route leads to a configured address, and the current one to another address from the roster.
+    fn takes_precedence(&self, route: Route) -> bool {
+        self.route == Some(Route::Direct(self.listed))
+            && self.configured().all(|address| address != self.listed)
+            && self.configured().any(|address| route == Route::Direct(address))
     }
 
     pub(super) fn resolve(&mut self, mut addresses: Vec<SocketAddr>, now_ms: u64) {
@@ -169,8 +200,7 @@ impl Peer {
     pub(super) fn start_round(&mut self, caller: Option<SocketAddr>, now_ms: u64) -> Vec<SocketAddr> {
         (self.round_ms, self.rounds) = (now_ms, self.rounds.saturating_add(1));
         self.relays.retain(|_, at_ms| now_ms < *at_ms + limits::RELAY_REMEMBERED_MS);
-        let given: Vec<_> =
-            [self.listed].iter().chain(&self.resolved).copied().filter(|it| is_usable(*it)).collect();
+        let given = self.given();
         // A peer with wire version 4 answers no ping, so the addresses that its operator gave are tried in turn.
         let turn = self.lost_ms.map_or(0, |lost_ms| (now_ms - lost_ms) / limits::GUESS_MS);
         if turn > 0 && !given.is_empty() {
@@ -180,9 +210,13 @@ impl Peer {
         let announced = self.announced.iter().flat_map(|it| it.own.iter().chain(&it.observed).copied());
         let remembered = self.hints.remembered.iter().filter_map(Address::ip);
         let told = announced.filter(|address| self.may_be_its(*address)).chain(remembered);
+        let mut all: Vec<_> = self.last_direct.into_iter().chain(caller).chain(given).chain(told).collect();
+        if self.lost_ms.is_some() {
+            all.extend(&self.discovered);
+        }
         let mut seen = BTreeSet::new();
-        let all = self.last_direct.into_iter().chain(caller).chain(given.iter().copied()).chain(told);
-        all.filter(|address| is_usable(*address) && seen.insert(*address)).collect()
+        all.retain(|address| is_usable(*address) && seen.insert(*address));
+        all
     }
 
     /// The loopback addresses that another host announces would lead to this one.
@@ -196,7 +230,8 @@ impl Peer {
     }
 
     pub(super) fn names_to_resolve(&mut self, now_ms: u64) -> Option<Vec<Address>> {
-        let names: BTreeSet<Address> = self.hints.name.iter().chain(self.names()).cloned().collect();
+        let configured = self.hints.configured.iter().filter(|address| address.ip().is_none());
+        let names: BTreeSet<Address> = configured.chain(self.names()).cloned().collect();
         if names.is_empty() || self.resolved_ms.is_some_and(|at_ms| now_ms < at_ms + limits::PATH_NEWS_MS) {
             return None;
         }
@@ -215,6 +250,24 @@ impl Peer {
         self.awaited.iter().any(|(sent, ..)| *sent == nonce)
     }
 
+    /// Accepts the answer to a probe once, and returns when that probe was sent.
+    fn take_awaited(&mut self, nonce: u64, route: Route) -> Option<u64> {
+        // Answers from another address would not be recognised as the peer's.
+        let at = self.awaited.iter().position(|(sent, along, _)| (*sent, *along) == (nonce, route))?;
+        self.awaited.remove(at).map(|(.., sent_ms)| sent_ms)
+    }
+
+    pub(super) fn echo_reply(&mut self, nonce: u64, route: Route, padding_bytes: usize, now_ms: u64) {
+        if self.take_awaited(nonce, route).is_none() {
+            return;
+        }
+        if padding_bytes == 0 {
+            self.echoes.small_ms = Some(now_ms);
+        } else {
+            self.echoes.large_ms = Some(now_ms);
+        }
+    }
+
     pub(super) fn pong(
         &mut self,
         (nonce, route): (u64, Route),
@@ -223,9 +276,7 @@ impl Peer {
         announcement: Announcement,
         now_ms: u64,
     ) {
-        // Answers from another address would not be recognised as the peer's.
-        let found = self.awaited.iter().position(|(sent, along, _)| (*sent, *along) == (nonce, route));
-        let Some((.., sent_ms)) = found.and_then(|at| self.awaited.remove(at)) else { return };
+        let Some(sent_ms) = self.take_awaited(nonce, route) else { return };
         let rtt_ms = now_ms.saturating_sub(sent_ms);
         if rtt_ms > limits::PONG_MS_MAX {
             return;
@@ -237,7 +288,10 @@ impl Peer {
             (_, Some((current, _)), _) if current != instance => return,
             (_, _, Route::Relay(_)) => false,
             (Some(Route::Relay(_)), ..) => true,
-            (_, Some((_, current_ms)), _) => 2 * rtt_ms + limits::FASTER_PATH_MS < current_ms,
+            (_, Some((_, current_ms)), _) if self.takes_precedence(route) => {
+                !is_much_faster(current_ms, rtt_ms)
+            }
+            (_, Some((_, current_ms)), _) => is_much_faster(rtt_ms, current_ms),
         };
         if let Route::Relay(relay) = route {
             self.relays.insert(relay, now_ms);

@@ -263,3 +263,27 @@ fn clients_are_not_sent_to_a_routers_former_address() {
     assert_eq!(world.paths(), "d d");
     assert!(world.hosts.iter().all(|host| host.finder.client_addresses(id(1)).is_empty()));
 }
+
+#[test]
+fn addresses_from_the_lan_are_bounded_and_only_a_pong_makes_one_a_path() {
+    let mut world = World::new(&[Nat::Public; 2]);
+    let strangers: Vec<SocketAddr> = (200..250).map(|ip| public(ip, 7411)).collect();
+    let pinged = |world: &World| {
+        let flows = world.hosts[0].flows.iter();
+        flows.filter(|(_, remote)| strangers.contains(remote)).count()
+    };
+    world.hosts[0].finder.discovered(id(1), strangers.clone());
+    world.run(2 * limits::DIRECT_ROUND_MS);
+    assert_eq!(pinged(&world), 0);
+
+    world.move_to(0, 100);
+    world.move_to(1, 101);
+    world.run(10_000);
+    assert_eq!(pinged(&world), limits::DISCOVERED_ADDRESSES_MAX);
+    assert_eq!(world.hosts[0].routes[&id(1)], Route::Direct(public(2, 7411)));
+    assert_eq!(world.hosts[0].finder.remembered()[&id(1)], []);
+
+    world.hosts[0].finder.discovered(id(1), vec![strangers[0], public(101, 7411)]);
+    world.run(3_000);
+    assert_eq!(world.paths(), "d d");
+}

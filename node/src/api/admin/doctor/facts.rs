@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use sustain_gossip::internal::PacketSizes;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::{KvmState, TrackingReport};
 
@@ -123,6 +124,7 @@ pub(super) struct Peer {
     /// The path to it, in words.
     pub(super) path: Option<String>,
     pub(super) state: PeerState,
+    pub(super) packets: PacketSizes,
 }
 
 pub(super) enum PeerState {

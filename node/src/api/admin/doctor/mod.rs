@@ -1,5 +1,6 @@
 //! The checks of `snapctl doctor`. `observe` collects `facts`, and `judge` turns them into [`Finding`]s.
 
+mod buffers;
 mod confinement;
 mod facts;
 mod finding;
@@ -10,6 +11,8 @@ mod ports;
 mod running;
 
 use std::sync::Arc;
+
+use sustain_gossip::internal::socket_buffers;
 
 use super::dispatch::Handlers;
 use super::routes;
@@ -27,8 +30,10 @@ pub(super) fn register(handlers: &mut Handlers) {
 async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
     let config = state.current_config();
     let keys = key_concerns(&state).await;
+    let buffers = socket_buffers(&state.cluster);
     let facts = running::facts(state).await?;
     let mut findings = findings_of(&facts, Some(&config));
+    findings.push(buffers::judge(buffers));
     findings.extend(lan::examine(&config, facts.peers.as_deref().unwrap_or_default()));
     for concern in keys {
         let finding = if concern.fails_check() { Finding::failure } else { Finding::warning };

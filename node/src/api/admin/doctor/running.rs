@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_gossip::internal::{PacketSizes, packet_sizes};
 use sustain_gossip::{Cluster, PeerStatus, RequestError};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Reply};
@@ -94,8 +95,18 @@ async fn peers(state: &AdminState) -> Vec<Peer> {
         let cluster = cluster.clone();
         let is_off = !status.reachable && state.hosting.was_drained(&status.peer.id);
         asking.spawn(async move {
-            let state = if is_off { PeerState::SwitchedOff } else { state_of(&cluster, &status).await };
-            Peer { name: status.peer.name, address: status.peer.address, path: path.describe(), state }
+            let (state, packets) = if is_off {
+                (PeerState::SwitchedOff, PacketSizes::Unknown)
+            } else {
+                (state_of(&cluster, &status).await, packet_sizes(&cluster, status.peer.id).await)
+            };
+            Peer {
+                name: status.peer.name,
+                address: status.peer.address,
+                path: path.describe(),
+                state,
+                packets,
+            }
         });
     }
     peers.extend(asking.join_all().await);

@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use sustain_gossip::internal::PacketSizes;
+use sustain_gossip::limits::DATAGRAM_BYTES_MIN;
 use sustain_proto::human::{Size, quoted, quoted_path};
 use sustain_vmdriver::{KvmState, TrackingReport};
 
@@ -319,17 +321,27 @@ fn ability(Service { name, state }: &Service, is_storage_only: bool) -> Finding 
     }
 }
 
-fn peer(Peer { name, address, path, state }: &Peer) -> Finding {
+fn peer(Peer { name, address, path, state, packets }: &Peer) -> Finding {
     let reached =
         path.as_ref().map_or_else(|| format!("{name} at {address}"), |path| format!("{name} ({path})"));
     let upgrade = "install the same release on all nodes, one at a time: `sudo apt install ./sustain_*.deb`";
     match state {
+        _ if *packets == PacketSizes::OnlySmall => Finding::failure(
+            "peer",
+            format!(
+                "the path to {reached} passes small packets, but drops packets of {DATAGRAM_BYTES_MIN} bytes, which \
+                 connections and data need"
+            ),
+            "raise the MTU of each interface, VPN and tunnel between the two nodes to at least 1280; `ip link` \
+             shows it, and `tracepath` finds the narrow link",
+        ),
         PeerState::Unreachable(why) => Finding::failure(
             "peer",
             format!("{name} at {address} {}", why.as_deref().unwrap_or("is unreachable")),
             format!(
-                "run `sudo snapctl doctor` there, and allow UDP port {} in its firewall; nodes behind routers need one \
-                 member that both can reach; if it is gone for good, `snapctl remove {}`",
+                "run `sudo snapctl doctor` there, and allow UDP port {} in its firewall; if its address has changed, \
+                 write the new one into `[[nodes]]` here, and restart; nodes behind routers need one member that both \
+                 can reach; if it is gone for good, `snapctl remove {}`",
                 address.port(),
                 quoted(name)
             ),
@@ -349,6 +361,11 @@ fn peer(Peer { name, address, path, state }: &Peer) -> Finding {
             "peer",
             format!("{reached} runs version {version}, and this node {VERSION}"),
             upgrade,
+        ),
+        PeerState::Described { .. } if *packets == PacketSizes::Unknown => Finding::warning(
+            "peer",
+            format!("{reached} did not answer the test of large packets"),
+            "run `snapctl doctor` again when the machines and the network are less busy",
         ),
         PeerState::Described { round_trip_ms, .. } => {
             Finding::ok("peer", format!("{reached} answers in {round_trip_ms} ms, with version {VERSION}"))

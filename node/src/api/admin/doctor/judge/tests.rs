@@ -44,6 +44,7 @@ fn healthy() -> Facts {
             address,
             path: Some("relayed by c".to_owned()),
             state: described(3, 2),
+            packets: PacketSizes::Sufficient,
         }]),
         relay_warnings: Vec::new(),
     }
@@ -201,4 +202,11 @@ fn a_port_that_the_daemon_can_do_without_is_a_warning() {
             (facts.ports[0].state, facts.ports[0].is_optional) = (state, true);
         });
     }
+}
+
+#[test]
+fn a_path_is_healthy_only_if_large_packets_have_passed() {
+    let with_packets = |sizes| move |facts: &mut Facts| facts.peers.as_mut().unwrap()[0].packets = sizes;
+    assert_fault("peer", Level::Failure, "MTU", with_packets(PacketSizes::OnlySmall));
+    assert_fault("peer", Level::Warning, "again", with_packets(PacketSizes::Unknown));
 }
