@@ -1,14 +1,15 @@
 //! Blocking operations on the objects of a bucket or a folder.
 
-use std::fs;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::io::Errno;
+use sustain_gossip::internal::check_links;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -20,6 +21,7 @@ use crate::layout::Listed;
 use crate::limits;
 use crate::location::{Location, Place};
 use crate::server::Server;
+use crate::watchdog::watch;
 
 /// The object that marks an archive. An empty mount point lacks it, so nothing is written in place of an absent disk.
 const MARKER: &str = "sustain-archive";
@@ -30,9 +32,32 @@ const MARKER_TEXT: &str = "This is an archive of sustain. `snapctl recover` rest
 const WITHDRAWN: &str = "withdrawn\n";
 
 /// Whether a folder is an archive.
-#[must_use]
-pub fn is_archive_folder(folder: &Path) -> bool {
-    folder.join(MARKER).is_file()
+///
+/// # Errors
+/// If its file system does not answer, or it is behind a broken link.
+pub fn is_archive_folder(folder: &Path) -> Result<bool, ArchiveError> {
+    examine_folder(folder, limits::FOLDER_SILENCE_MAX, &CancellationToken::new(), |folder| {
+        check_links(folder)?;
+        Ok(folder.join(MARKER).is_file())
+    })
+}
+
+/// Runs an operation on a folder's path, which may be on a file system that hangs.
+///
+/// # Errors
+/// If the operation fails or is cancelled, or the file system is silent for `silence_max`.
+pub fn examine_folder<T: Send + 'static>(
+    folder: &Path,
+    silence_max: Duration,
+    cancel: &CancellationToken,
+    operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> Result<T, ArchiveError> {
+    let failed = |error: io::Error| failure("open", &folder.to_string_lossy(), &error);
+    let runtime = Builder::new_current_thread().enable_time().build().map_err(failed)?;
+    let path = folder.to_owned();
+    let watched = watch(folder, silence_max, move || operation(&path));
+    let bounded = async { timeout(limits::OPERATION_TIMEOUT, watched).await? };
+    runtime.block_on(cancel.run_until_cancelled(bounded)).ok_or(ArchiveError::Cancelled)?.map_err(failed)
 }
 
 /// How an archive is accessed.
@@ -67,7 +92,7 @@ impl Bucket {
     /// # Errors
     /// If the location is invalid or unavailable, or is no archive.
     pub fn open(location: &Location, options: Options) -> Result<Self, ArchiveError> {
-        let bucket = Self::connect(location, options)?;
+        let bucket = Self::connect(location, options, Folder::open)?;
         bucket.check()?;
         Ok(bucket)
     }
@@ -77,18 +102,17 @@ impl Bucket {
     /// # Errors
     /// If the location is invalid, unavailable or read-only.
     pub fn create(location: &Location, options: Options) -> Result<Self, ArchiveError> {
-        if let Place::Folder(folder) = location.place()? {
-            if !folder.is_dir() {
-                fs::create_dir(folder).map_err(|error| failure("create", &location.url, &error))?;
-            }
-        }
-        let bucket = Self::connect(location, options)?;
+        let bucket = Self::connect(location, options, Folder::create)?;
         bucket.put(MARKER, MARKER_TEXT.into())?;
         bucket.directories()?;
         Ok(bucket)
     }
 
-    fn connect(location: &Location, options: Options) -> Result<Self, ArchiveError> {
+    fn connect(
+        location: &Location,
+        options: Options,
+        open: fn(&Path) -> io::Result<Folder>,
+    ) -> Result<Self, ArchiveError> {
         let mut url = location.url.trim_end_matches('/').to_owned();
         let sent_bytes = Arc::<AtomicU64>::default();
         let storage = match location.place()? {
@@ -97,9 +121,12 @@ impl Bucket {
                 let server = Server::new(&place, options.rate_bytes, sent_bytes.clone());
                 Storage::Server(Box::new(server.map_err(|error| failure("open", &url, &*error))?))
             }
-            Place::Folder(path) => {
-                Storage::Folder(Arc::new(Folder::open(&path).map_err(|error| failure("open", &url, &error))?))
-            }
+            Place::Folder(path) => Storage::Folder(Arc::new(examine_folder(
+                &path,
+                limits::FOLDER_SILENCE_MAX,
+                &options.cancel,
+                open,
+            )?)),
         };
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = Some(runtime.map_err(|error| failure("open", &url, &error))?);
@@ -174,8 +201,12 @@ impl Bucket {
             match &self.storage {
                 Storage::Folder(folder) => {
                     self.sent_bytes.fetch_add(contents.len() as u64, Ordering::Relaxed);
+                    let sync_time =
+                        Duration::from_secs(contents.len() as u64 / limits::FOLDER_SYNC_BYTES_PER_SECOND);
                     let name = name.to_owned();
-                    in_folder(folder, move |it| it.write(&name, &contents)).await
+                    let target = folder.clone();
+                    let write = move || target.write(&name, &contents);
+                    Ok(watch(&folder.path, limits::FOLDER_SILENCE_MAX + sync_time, write).await?)
                 }
                 Storage::Server(server) => server.put(name, contents).await,
             }
@@ -241,7 +272,7 @@ impl Bucket {
 }
 
 impl Drop for Bucket {
-    /// A runtime that is simply dropped would wait for a thread that hangs on a network file system.
+    /// A runtime that is simply dropped would wait for the lookup of a server's name.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -249,13 +280,12 @@ impl Drop for Bucket {
     }
 }
 
-/// Runs an operation on another thread, so that the caller can give up on a file system that hangs.
 async fn in_folder<T: Send + 'static>(
     folder: &Arc<Folder>,
     operation: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
 ) -> Result<T, BoxError> {
-    let folder = folder.clone();
-    Ok(tokio::task::spawn_blocking(move || operation(&folder)).await??)
+    let target = folder.clone();
+    Ok(watch(&folder.path, limits::FOLDER_SILENCE_MAX, move || operation(&target)).await?)
 }
 
 type Cause = dyn std::error::Error + 'static;

@@ -10,6 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, OFlags, fadvise};
+use sustain_gossip::internal::check_links;
 
 use crate::layout::{Listed, is_own_name};
 use crate::limits;
@@ -19,15 +20,25 @@ const DEPTH_MAX: usize = 2;
 
 /// An open folder.
 pub(crate) struct Folder {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     directory: File,
 }
 
 impl Folder {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        check_links(path)?;
         let directory =
             File::options().read(true).custom_flags(OFlags::DIRECTORY.bits() as i32).open(path)?;
         Ok(Self { path: path.to_owned(), directory })
+    }
+
+    /// Opens a folder, and first creates it if it is missing.
+    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+        if !path.is_dir() {
+            check_links(path)?;
+            fs::create_dir(path)?;
+        }
+        Self::open(path)
     }
 
     /// Returns a path that leads to the open directory. Fails once the folder's own path leads elsewhere, because the
@@ -44,23 +55,8 @@ impl Folder {
 
     /// Reads as much of a range as the file has. Returns none if there is no such file.
     pub(crate) fn read(&self, name: &str, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
-        // Opening a named pipe must not block.
-        let flags = OFlags::NONBLOCK.bits() as i32;
-        let mut file = match File::options().read(true).custom_flags(flags).open(self.root()?.join(name)) {
-            Err(error) if is_absent(&error) => return Ok(None),
-            outcome => outcome?,
-        };
-        if !file.metadata()?.is_file() {
-            return Ok(None);
-        }
-        if range.start == 0 {
-            // A verification must read the disk, and not what this machine remembers of it.
-            let _ = fadvise(&file, 0, None, Advice::DontNeed);
-        }
-        let mut contents = Vec::new();
-        file.seek(SeekFrom::Start(range.start))?;
-        file.take(range.end - range.start).read_to_end(&mut contents)?;
-        Ok(Some(contents))
+        let path = self.root()?.join(name);
+        with_own_descriptors(|| read_range(&path, range))
     }
 
     /// Replaces a file atomically. The file and its directories are synced, so that no manifest outlives its packs.
@@ -75,7 +71,7 @@ impl Folder {
             }
             parent = directory;
         }
-        sustain_gossip::replace_file(&root.join(name), contents)
+        with_own_descriptors(|| sustain_gossip::replace_file(&root.join(name), contents))
     }
 
     /// Lists the files below a directory, except those with names that an archive never has.
@@ -107,6 +103,43 @@ impl Folder {
         parents.dedup();
         parents.iter().try_for_each(|parent| File::open(parent)?.sync_all())
     }
+}
+
+fn read_range(path: &Path, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
+    // Opening a named pipe must not block.
+    let flags = OFlags::NONBLOCK.bits() as i32;
+    let mut file = match File::options().read(true).custom_flags(flags).open(path) {
+        Err(error) if is_absent(&error) => return Ok(None),
+        outcome => outcome?,
+    };
+    if !file.metadata()?.is_file() {
+        return Ok(None);
+    }
+    if range.start == 0 {
+        // A verification must read the disk, and not what this machine remembers of it.
+        let _ = fadvise(&file, 0, None, Advice::DontNeed);
+    }
+    let mut contents = Vec::new();
+    file.seek(SeekFrom::Start(range.start))?;
+    file.take(range.end - range.start).read_to_end(&mut contents)?;
+    Ok(Some(contents))
+}
+
+/// Runs an operation on a thread that shares no descriptors with the process. It may use only those that it opens.
+///
+/// Closing a file waits for its file system. A shared descriptor of a file on a hung share would therefore block each
+/// new child process, such as QEMU, and would keep the node's ports and locks from being released when it exits.
+#[expect(unsafe_code, reason = "close_range has no safe wrapper")]
+fn with_own_descriptors<T: Send>(operation: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
+            // SAFETY: The call changes only this thread's table, and both callers pass nothing but paths and bytes.
+            // It fails before Linux 5.9, and the table then stays shared.
+            unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+            operation()
+        })?;
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("the operation has panicked")))
+    })
 }
 
 fn is_absent(error: &io::Error) -> bool {

@@ -33,17 +33,18 @@ mod standing;
 mod survey;
 mod upload;
 mod verify;
+mod watchdog;
 
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::bucket::{Bucket, Options, is_archive_folder};
+    pub use crate::bucket::{Bucket, Options, examine_folder, is_archive_folder};
     pub use crate::condition::Condition;
     pub use crate::error::ArchiveError;
     pub use crate::fetch::{Fetch, check_key, fetch_definitions};
     pub use crate::history::{Histories, History, Namesake};
     pub use crate::layout::{Branch, SeriesName, Summary};
-    pub use crate::limits::LEASE;
+    pub use crate::limits::{FOLDER_SILENCE_MAX, LEASE};
     pub use crate::location::{Credentials, Location};
     pub use crate::policy::{Keep, Policies, Unrecorded};
     pub use crate::prune::Prune;

@@ -35,6 +35,19 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one operation may take with its retries: enough for the largest pack at the least rate of an upload.
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 
+/// How long the file system of a folder may answer nothing. A guess at the time that a sleeping NAS takes to wake.
+pub const FOLDER_SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// A write extends that time as if it had this rate, because some file systems answer nothing while they sync. A
+/// guess at the speed of a slow USB stick.
+pub(crate) const FOLDER_SYNC_BYTES_PER_SECOND: u64 = 1 << 20;
+
+/// The time between two checks whether the file system answers, while an operation in a folder lasts.
+pub(crate) const FOLDER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time between two checks whether an abandoned operation in a folder has ended.
+pub(crate) const FOLDER_ABANDONED_POLL: Duration = Duration::from_millis(20);
+
 /// How often a request is repeated, with growing pauses. The next run continues after a longer outage.
 pub(crate) const RETRIES_MAX: usize = 10;
 

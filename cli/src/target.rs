@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use sustain_gossip::internal::check_links;
 use sustain_node::config::{self, Config, NodeSettings};
 use sustain_node::definitions::StoredDefinitions;
 use sustain_node::internal::exit;
@@ -155,6 +156,7 @@ impl Selection {
 
 /// Opens a node's store, whether or not the node is running.
 pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
+    check_mounted(&config.store)?;
     let keys = config.cluster_keys();
     let keys = keys.map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
     let (secrets, key) = (keys.secrets.clone(), KeySource::Cluster(keys));
@@ -173,11 +175,19 @@ pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
 
 /// Reads a configuration.
 pub(crate) fn load(path: PathBuf) -> Result<(PathBuf, NodeSettings), Failure> {
+    check_mounted(&path)?;
     let config = config::load_settings(&path).map_err(|error| {
         Failure::new(exit::FAILURE, error_chain(&error))
             .with_hint("`snapctl init` writes configurations; docs/config.toml explains every key")
     })?;
     Ok((path, config))
+}
+
+/// Refuses a path that leads through a link into a disk that is not mounted.
+pub(crate) fn check_mounted(path: &Path) -> Result<(), Failure> {
+    check_links(path).map_err(|error| {
+        Failure::new(exit::FAILURE, error.to_string()).with_hint("mount the disk, or correct the link")
+    })
 }
 
 fn find_config() -> Option<PathBuf> {
@@ -190,6 +200,7 @@ fn find_config() -> Option<PathBuf> {
 }
 
 fn open_store(directory: &Path, create: bool) -> Result<Store, Failure> {
+    check_mounted(directory)?;
     let options = StoreOptions { create, ..StoreOptions::default() };
     if directory.metadata().is_ok_and(|found| !found.is_dir()) {
         return Err(Failure::new(

@@ -86,4 +86,5 @@ pub mod internal {
     pub use crate::net::paths::echo::PacketSizes;
     pub use crate::net::quic::SocketBuffers;
     pub use crate::replication::driver::reproduction::LogSource;
+    pub use crate::util::links::check_links;
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
+use sustain_node::Daemon;
 use sustain_node::admin::doctor::{self, Finding, Level};
 use sustain_node::config::NodeSettings;
 use sustain_node::internal::exit;
@@ -93,7 +94,12 @@ fn of_node(path: &Path, node: &NodeSettings) -> Vec<Finding> {
             format!("this user may not use {}, so the node was not examined", node.admin_socket.display());
         return [vec![Finding::failure("daemon", what, "`sudo snapctl doctor`")], examine(None)].concat();
     }
-    let found = examine(Some(node));
+    let mut found = examine(Some(node));
+    if let Err(error) = Daemon::check_disks(node) {
+        // That space is on the file system beneath the mount point.
+        found.retain(|finding| finding.check != "space");
+        found.push(Finding::failure("disks", error.to_string(), "mount the disk, and start the node"));
+    }
     // A daemon that was starting meanwhile would be taken for another program on its ports.
     if client.is_listening() {
         return of_daemon(&client, &restart);

@@ -4,6 +4,7 @@ mod benchmark;
 mod damage;
 mod frozen;
 mod histories;
+mod hung_share;
 mod keys;
 mod locked;
 mod s3;

@@ -1,6 +1,7 @@
-//! Small building blocks: task tracking, retry backoff and rate limiting.
+//! Small building blocks: task tracking, retry backoff, rate limiting and a check of symbolic links.
 
 pub(crate) mod backoff;
+pub(crate) mod links;
 pub(crate) mod rate_limiter;
 pub(crate) mod tasks;
 

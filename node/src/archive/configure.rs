@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::{ArchiveError, Archived, Bucket, Keep, Location, Options, Unrecorded};
+use sustain_archive::internal::{
+    ArchiveError, Archived, Bucket, FOLDER_SILENCE_MAX, Keep, Location, Options, Unrecorded, examine_folder,
+};
 use sustain_store::error_chain;
 
 use super::Archiver;
@@ -98,10 +100,10 @@ fn apply(archiver: &Archiver, call: &ArchiveChange) -> Result<ArchiveEffect, Fai
     let current = archiver.settings();
     let former_mount = current.as_ref().and_then(|current| current.mount_point.as_deref());
     settings.mount_point = match folder_of(&settings.location) {
-        Some(folder) => check_mounted(folder, former_mount)?,
+        Some(folder) => check_mounted(folder, former_mount, &archiver.cancel)?,
         None => None,
     };
-    let known = current.filter(|current| is_same_place(&current.location, &settings.location));
+    let known = current.filter(|current| is_same_place(archiver, &current.location, &settings.location));
     settings.records_retention = known.as_ref().is_none_or(|known| known.records_retention);
     if known.is_none() && !call.is_dry_run {
         require_recovery_file(archiver)?;
@@ -166,9 +168,13 @@ fn open(
     if !call.is_dry_run {
         return Ok(Some(Bucket::create(location, options)?));
     }
+    if let Some(folder) = folder {
+        if !examine_folder(folder, FOLDER_SILENCE_MAX, &archiver.cancel, |folder| Ok(folder.exists()))? {
+            return Ok(None);
+        }
+    }
     match Bucket::open(location, options) {
         Err(ArchiveError::NoArchive(_)) => Ok(None),
-        Err(ArchiveError::Storage { .. }) if folder.is_some_and(|folder| !folder.exists()) => Ok(None),
         bucket => Ok(Some(bucket?)),
     }
 }
@@ -177,11 +183,12 @@ fn folder_of(location: &Location) -> Option<&Path> {
     Some(Path::new(&location.url)).filter(|path| path.is_absolute())
 }
 
-fn is_same_place(one: &Location, other: &Location) -> bool {
-    match folder_of(one).zip(folder_of(other)) {
-        Some((one, other)) => is_same_folder(one, other),
+fn is_same_place(archiver: &Archiver, former: &Location, new: &Location) -> bool {
+    match folder_of(former).zip(folder_of(new)) {
+        Some((former, new)) => is_same_folder(former, new, &archiver.cancel),
         None => {
-            one.url.trim_end_matches('/') == other.url.trim_end_matches('/') && one.endpoint == other.endpoint
+            former.url.trim_end_matches('/') == new.url.trim_end_matches('/')
+                && former.endpoint == new.endpoint
         }
     }
 }

@@ -73,6 +73,9 @@ pub enum DaemonError {
         /// The file that says so.
         record: PathBuf,
     },
+    /// A directory of the node is behind a link whose target is missing.
+    #[error(transparent)]
+    Link(io::Error),
 }
 
 impl DaemonError {

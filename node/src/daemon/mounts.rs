@@ -8,9 +8,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use sustain_gossip::internal::check_links;
 use sustain_gossip::replace_file;
 
+use super::Daemon;
 use super::error::DaemonError;
+use crate::config::Config;
 
 /// The mount point of each directory, by the directory's configured path.
 type MountPoints = BTreeMap<PathBuf, PathBuf>;
@@ -36,7 +39,7 @@ fn is_unmounted(directory: &Path, recorded: &Path) -> bool {
     mount_point_of(directory).is_none_or(|present| recorded.starts_with(present))
 }
 
-/// Checks that each directory still has the disk that it had when the node last started.
+/// Checks that each directory still has the disk that it had when the node last started, and that its links work.
 pub(super) fn check(key_file: &Path, directories: [&Path; 2]) -> Result<(), DaemonError> {
     let record = record_of(key_file);
     let recorded: MountPoints =
@@ -46,8 +49,19 @@ pub(super) fn check(key_file: &Path, directories: [&Path; 2]) -> Result<(), Daem
             let mount_point = mount_point.clone();
             return Err(DaemonError::Unmounted { directory: directory.to_owned(), mount_point, record });
         }
+        check_links(directory).map_err(DaemonError::Link)?;
     }
     Ok(())
+}
+
+impl Daemon {
+    /// Checks that the disks of a node's directories are mounted, without starting it.
+    ///
+    /// # Errors
+    /// If one is not.
+    pub fn check_disks(config: &Config) -> Result<(), DaemonError> {
+        check(&config.key_file, [&config.store, &config.run])
+    }
 }
 
 /// Records where the directories are now. They must exist.

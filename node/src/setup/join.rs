@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use sustain_gossip::internal::check_links;
 use sustain_gossip::{NodeKey, membership::Roster};
 use sustain_proto::join::Welcome;
 use sustain_proto::{Details, NodeId};
@@ -74,7 +75,8 @@ impl NewNode {
         if config.exists() {
             return Err(JoinedError::Exists { path: config });
         }
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        let made = check_links(directory)
+            .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(directory));
         made.map_err(|source| JoinedError::Write { path: directory.to_owned(), source })?;
         let path = directory.join("node.key");
         let key = if path.exists() {

@@ -7,6 +7,7 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use sustain_gossip::NodeKey;
+use sustain_gossip::internal::check_links;
 use sustain_proto::ServiceName;
 use sustain_store::{Secret, Secrets};
 
@@ -165,6 +166,7 @@ fn planned_node((number, (address, key)): (usize, (&SocketAddr, &NodeKey))) -> N
 
 fn create_private_directory(path: &Path) -> Result<(), PlanError> {
     use std::os::unix::fs::DirBuilderExt;
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let made =
+        check_links(path).and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
     made.map_err(|source| PlanError::Write { path: path.to_owned(), source })
 }

@@ -5,6 +5,7 @@ mod erasure;
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use sd_notify::NotifyState;
@@ -22,6 +23,9 @@ use crate::interrupt::signal;
 use crate::output::Output;
 use crate::target::Selection;
 use crate::{allocator, cores};
+
+/// How long a stopped node waits for calls that are still blocked, such as those into a share that hangs.
+const BLOCKED_CALLS_GRACE: Duration = Duration::from_secs(5);
 
 /// Run a node: store snapshots, monitor the primary, and take over if it fails
 ///
@@ -50,7 +54,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     }
     allocator::economise();
     let runtime = runtime(&mut tokio::runtime::Builder::new_multi_thread())?;
-    runtime.block_on(async {
+    let outcome = runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();
         let daemon = match Daemon::start_with(config.clone(), Arc::new(QemuDriver::default())).await {
@@ -104,7 +108,9 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
                 Err(Failure::new(exit::INTERRUPTED, "stopped immediately; QEMU exits with this process"))
             }
         }
-    })
+    });
+    runtime.shutdown_timeout(BLOCKED_CALLS_GRACE);
+    outcome
 }
 
 /// Reports the node's state to systemd, if that started it.

@@ -36,7 +36,7 @@ use crate::install::{
     parse_host,
 };
 use crate::output::Output;
-use crate::target::Selection;
+use crate::target::{Selection, check_mounted};
 use completion::{Incomplete, write_unrecovered};
 use copy::failed;
 use download::{Download, Plan, Shortfall, keep_packs};
@@ -134,7 +134,8 @@ enum Source<'a> {
 pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     selection.reject_options("recover")?;
     let file = read_recovery_file(&args.file)?;
-    if is_url(&args.from) || is_archive_folder(&args.from) {
+    check_mounted(args.dir.as_deref().unwrap_or(Path::new(STATE)))?;
+    if is_url(&args.from) || is_archive_folder(&args.from)? {
         let bucket = Bucket::open(&args.access.locate(&args.from)?, Options::default())?;
         let listing = read_all(&bucket)?;
         warn_of_damage(&listing, output);
@@ -155,7 +156,7 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
         };
     }
     if let Some(archive) = args.from.canonicalize().ok().as_deref().and_then(Path::parent) {
-        if is_archive_folder(archive)
+        if is_archive_folder(archive)?
             && args.from.join("manifests").is_dir()
             && !args.from.join("keys").exists()
         {

@@ -189,3 +189,50 @@ fn the_granted_socket_buffers_are_reported() {
     let sizes = format!("{} for receiving and {} for sending", Size(receive), Size(send));
     Report::of(&mut at(&cluster, 0, &[])).assert("buffers", level, &sizes);
 }
+
+#[test]
+fn a_link_into_an_unmounted_disk_is_reported_as_that() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned(1, &[]);
+    let target = bench.path("disk/sustain");
+    let message =
+        format!("is a link to {}, which does not exist; its disk may not be mounted", target.display());
+    let store = cluster.config(0).with_file_name("store");
+    std::os::unix::fs::symlink(&target, &store).unwrap();
+    let report = Report::of(&mut at(&cluster, 0, &[]));
+    assert!(!report.assert("disks", "failure", &message).has("space", "ok", ""));
+    let fails = |mut command: Command| {
+        let output = command.output().unwrap();
+        assert!(
+            !output.status.success() && text(&output.stderr).contains(&message),
+            "{command:?}: {output:?}"
+        );
+    };
+    fails(at(&cluster, 0, &["node"]));
+    fails(at(&cluster, 0, &["cat", "files", "file"]));
+
+    fs::remove_file(&store).unwrap();
+    std::os::unix::fs::symlink(&target, bench.path("link")).unwrap();
+    crate::recovery::export(&cluster, &bench.path("recovery"));
+    cluster.spawn(0);
+    cluster.wait("the node", || cluster.status(0));
+    let token = cluster.try_at(0, &["invite"]).unwrap()["token"].as_str().unwrap().to_owned();
+    let config = cluster.config(0).display().to_string();
+    let commands: [&[&str]; 9] = [
+        &["init", "--dir", "link", "--nodes", "1"],
+        &["join", &token, "--dir", "link/below", "--address", "127.0.0.1"],
+        &["--store", "link", "push", "files", "--region", "file=recovery"],
+        &["--config", "link/config.toml", "status"],
+        &["--config", &config, "archive", "set", "link"],
+        &["--config", &config, "archive", "set", "link/below"],
+        &["archive", "ls", "link"],
+        &["recover", "recovery", "--from", "link", "--dir", "new"],
+        &["recover", "recovery", "--from", store.to_str().unwrap(), "--dir", "link"],
+    ];
+    for arguments in commands {
+        let mut command = snapctl();
+        command.args(arguments).current_dir(bench.path(""));
+        fails(command);
+    }
+    assert!(!bench.path("disk").exists());
+}

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use sustain_testkit::host::{Need, lacks};
 use sustain_testkit::network::Network;
 use sustain_testkit::process::Process;
 
@@ -184,4 +185,47 @@ fn a_write_that_fails_only_when_the_file_is_closed_is_no_success() {
         assert_eq!(archive(&home.cluster, 0, &["verify", &path("remote/sustain")])["snapshots"], 1);
         assert_ne!(attempt(&home.cluster, 0, &["gather", "files@latest", "--to", &path("nas/out")]).0, 0);
     });
+}
+
+/// Each process that closes the open file waits for the share, and a child closes those of its parent as it starts.
+#[test]
+#[ignore = "make test-archive runs it"]
+fn a_share_that_hangs_during_a_write_blocks_neither_a_child_process_nor_a_restart() {
+    if lacks(Need::Fuse) {
+        return;
+    }
+    let mut home = Home::start(Cluster::planned(1, &[]));
+    shell(&home.bench, "mkdir remote nas; : >rclone.conf; : >remote/ready");
+    let _mount = Mounted(home.bench.path("nas"));
+    let mut rclone = Command::new("rclone");
+    rclone.args("--config rclone.conf mount remote nas --bwlimit 100k".split(' '));
+    let share = Process::start(rclone.current_dir(home.bench.path(""))).unwrap();
+    home.cluster.wait("the mount", || home.bench.path("nas/ready").metadata().ok());
+    push(&home.cluster, "files", &home.bench.write("state", &noise(1, 16 << 20)));
+    archive(&home.cluster, 0, &["set", home.bench.path("nas/sustain").to_str().unwrap()]);
+    home.cluster.wait("a part of a pack", || {
+        let is_large = |file: &PathBuf| file.metadata().is_ok_and(|found| found.len() > 64 << 10);
+        files_below(&home.bench.path("remote")).into_iter().find(is_large)
+    });
+    kill_process(Pid::from_raw(share.id().try_into().unwrap()).unwrap(), Signal::STOP).unwrap();
+
+    let node = home.cluster.nodes[0].as_ref().unwrap().id();
+    shell(&home.bench, &format!("ls -l /proc/{node}/task/*/fd | grep -q pack.new"));
+
+    // `doctor` makes the node run QEMU.
+    let output =
+        snapctl().args(["doctor", "--json", "--config"]).arg(home.cluster.config(0)).output().unwrap();
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let mut findings = report["findings"].as_array().unwrap().iter();
+    assert!(findings.any(|it| it["check"] == "daemon" && it["level"] == "ok"), "{report}");
+    archive(&home.cluster, 0, &["off"]);
+
+    home.cluster.signal(0, Signal::TERM);
+    let mut former = home.cluster.nodes[0].take().unwrap();
+    let status = format!("/proc/{}/status", former.id());
+    home.cluster.wait("the node's exit", || fs::read_to_string(&status).ok()?.find("zombie"));
+    home.cluster.spawn(0);
+    home.cluster.wait("the new node", || home.cluster.status(0));
+    drop(share);
+    assert!(former.wait().unwrap().success());
 }
