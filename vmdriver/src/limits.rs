@@ -336,6 +336,9 @@ pub(crate) const READ_AHEAD_CHUNKS_MAX: usize = 32;
 /// The threads that read ahead. With two, one chunk is decoded while another is copied.
 pub(crate) const READ_AHEAD_THREADS: usize = 2;
 
+/// The most ranges of data that are listed for a raw image. They take 16 MiB of memory.
+pub(crate) const IMAGE_RANGES_MAX: usize = 1 << 20;
+
 /// The most ranges in one eviction, which fit into a control message.
 pub(crate) const EVICTED_RANGES_MAX: usize = 1_024;
 

@@ -22,6 +22,12 @@ pub(super) fn occupied_bytes(dir: &Path, image: Option<&Path>) -> u64 {
     all.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()
 }
 
+/// Ranges of whole chunks, and the space that they occupy.
+pub(super) struct Choice {
+    pub(super) ranges: Vec<Range<u64>>,
+    pub(super) data_bytes: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
     /// The offset at which the next search begins. It is a multiple of the size of a chunk.
@@ -37,7 +43,7 @@ impl Sweep {
         unsaved: &[Range<u64>],
         wanted_bytes: u64,
         occupied: impl Fn(Range<u64>) -> io::Result<Vec<Range<u64>>>,
-    ) -> io::Result<Vec<Range<u64>>> {
+    ) -> io::Result<Choice> {
         let unsaved = union(unsaved, &[]);
         let is_saved = |chunk: &Range<u64>| {
             let next = unsaved.get(unsaved.partition_point(|range| range.end <= chunk.start));
@@ -56,7 +62,7 @@ impl Sweep {
                     }
                     if found_bytes >= wanted_bytes || chosen.len() >= EVICTED_RANGES_MAX {
                         self.cursor = start;
-                        return Ok(chosen);
+                        return Ok(Choice { ranges: chosen, data_bytes: found_bytes });
                     }
                     found_bytes += run.end.min(chunk.end) - run.start.max(chunk.start);
                     match chosen.last_mut() {
@@ -67,7 +73,7 @@ impl Sweep {
             }
             self.cursor = if window.end < disk_bytes { window.end } else { 0 };
         }
-        Ok(chosen)
+        Ok(Choice { ranges: chosen, data_bytes: found_bytes })
     }
 }
 
@@ -103,7 +109,7 @@ mod tests {
             let mut sweep = Sweep::default();
             let mut chosen = Vec::new();
             for _ in 0..=800 * CHUNK / wanted_bytes + 1 {
-                chosen.extend(sweep.choose(DISK_BYTES, &unsaved, wanted_bytes, occupied).unwrap());
+                chosen.extend(sweep.choose(DISK_BYTES, &unsaved, wanted_bytes, occupied).unwrap().ranges);
             }
             prop_assert_eq!(chunks(&chosen), &chunks(&data) - &chunks(&unsaved));
             let is_boundary = |offset: u64| offset % CHUNK == 0 || offset == DISK_BYTES;

@@ -13,13 +13,14 @@ use sustain_store::RegionSource;
 use super::base_image::{BaseImage, ImageChecker};
 use super::blocks::{BLOCK_SOCKET, Newest, Server};
 use super::control::message::{DiskStatus, Reply, Request, Traffic};
-use super::eviction::{Sweep, occupied_bytes};
+use super::eviction::{Choice, Sweep, occupied_bytes};
 use super::frozen_region::{Loan, lend};
 use super::nbd::NBD_SOCKET;
 use super::overdue::Overdue;
 use super::ranges::union;
 use super::storage::description::{BaseKind, Description};
 use super::storage::frozen::FrozenSource;
+use super::storage::image_map::ImageMap;
 use super::storage::layer::Layer;
 use super::storage::lazy::{CACHE, cache_geometry};
 use super::storage::stack::Stack;
@@ -92,6 +93,7 @@ pub struct Disk {
     /// Set once the disk has evicted anything.
     sweep: Option<Sweep>,
     image: Option<BaseImage>,
+    image_map: Arc<ImageMap>,
     active: u64,
     /// Ranges changed up to the last freeze that are not in a committed snapshot. `None` means the entire disk.
     uncommitted: Option<Vec<Range<u64>>>,
@@ -230,6 +232,7 @@ impl Disk {
             source,
             sweep: None,
             image,
+            image_map: Arc::default(),
             active: 1,
             uncommitted,
             frozen_changes_bytes: 0,
@@ -313,8 +316,8 @@ impl Disk {
     }
 
     /// Frees about `bytes` of what a stored snapshot has, and reads that from `stored` from now on. That source must
-    /// have the last committed state except in the `unsaved` ranges, and may move only to later snapshots. The space
-    /// returns in the background. This method may change in any release.
+    /// have the last committed state except in the `unsaved` ranges, and may move only to later snapshots. Returns
+    /// the bytes that are then freed in the background. This method may change in any release.
     ///
     /// # Errors
     /// If the disk's files cannot be read, or its server does not respond.
@@ -324,22 +327,23 @@ impl Disk {
         stored: Arc<dyn BlockSource>,
         unsaved: &[Range<u64>],
         bytes: u64,
-    ) -> Result<(), DiskError> {
+    ) -> Result<u64, DiskError> {
         self.settle();
         // A frozen state that is being read may already have located its blocks.
         let is_quiet = self.loans.is_empty() && !self.is_freeze_unanswered && stored.bytes() == self.bytes;
-        let Some(uncommitted) = &self.uncommitted else { return Ok(()) };
+        let Some(uncommitted) = &self.uncommitted else { return Ok(0) };
         if !is_quiet {
-            return Ok(());
+            return Ok(0);
         }
         let doing = "evict stored blocks";
         let failed = |source| DiskError::Control { doing, source };
         let unsaved = union(uncommitted, unsaved);
-        let folded = FrozenSource::open_folded(&self.dir.0, self.source.clone()).map_err(failed)?;
+        let folded = FrozenSource::open_folded(&self.dir.0, self.source.clone(), self.image_map.clone())
+            .map_err(failed)?;
         let counts_image = self.image.as_ref().is_some_and(|image| image.is_disposable);
         let sweep = self.sweep.get_or_insert_default();
-        let ranges = sweep.choose(self.bytes, &unsaved, bytes, |range| folded.occupied(range, counts_image));
-        let ranges = ranges.map_err(failed)?;
+        let choice = sweep.choose(self.bytes, &unsaved, bytes, |range| folded.occupied(range, counts_image));
+        let Choice { ranges, data_bytes } = choice.map_err(failed)?;
         if !ranges.is_empty() {
             self.source.replace(stored);
             match self.supervisor.request(&Request::Evict { ranges: ranges.clone() }, CONTROL_TIMEOUT) {
@@ -351,7 +355,7 @@ impl Disk {
             image.note_zeroed(&ranges);
             image.free_zeroed();
         }
-        Ok(())
+        Ok(data_bytes)
     }
 
     /// Whether the disk is larger than in the last committed snapshot.
@@ -543,7 +547,7 @@ impl Disk {
     /// # Errors
     /// If its files cannot be read.
     pub fn frozen(&mut self, layer: u64) -> Result<FrozenDisk, DiskError> {
-        let opened = FrozenSource::open(&self.dir.0, layer, self.source.clone());
+        let opened = FrozenSource::open(&self.dir.0, layer, self.source.clone(), self.image_map.clone());
         match opened.and_then(|source| Ok((source.changed()?, source))) {
             Ok((changed, source)) => {
                 self.frozen_changes_bytes += changed.iter().map(|range| range.end - range.start).sum::<u64>();

@@ -256,8 +256,8 @@ pub trait Vm: Send {
     }
 
     /// Frees about `bytes` of the disk's blocks, which are read from `stored` from now on. That source must have the
-    /// last committed state except in the `unsaved` ranges, and may move only to later snapshots. This method may
-    /// change in any release.
+    /// last committed state except in the `unsaved` ranges, and may move only to later snapshots. Returns the bytes
+    /// that will be freed. This method may change in any release.
     ///
     /// # Errors
     /// If the disk's files or its server fail.
@@ -267,8 +267,8 @@ pub trait Vm: Send {
         _stored: Arc<dyn BlockSource>,
         _unsaved: &[Range<u64>],
         _bytes: u64,
-    ) -> Result<(), crate::error::DiskError> {
-        Ok(())
+    ) -> Result<u64, crate::error::DiskError> {
+        Ok(0)
     }
 
     /// The memory that cuts have yet to carry, if that is known. It includes the latest writes if it is at most

@@ -220,8 +220,8 @@ impl Vm for QemuVm {
         stored: Arc<dyn BlockSource>,
         unsaved: &[Range<u64>],
         bytes: u64,
-    ) -> Result<(), DiskError> {
-        self.chassis.disk.as_mut().map_or(Ok(()), |disk| disk.evict(stored, unsaved, bytes))
+    ) -> Result<u64, DiskError> {
+        self.chassis.disk.as_mut().map_or(Ok(0), |disk| disk.evict(stored, unsaved, bytes))
     }
 
     fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {

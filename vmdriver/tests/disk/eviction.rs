@@ -100,7 +100,7 @@ fn an_eviction_frees_all_space_but_that_of_a_users_image() {
         bench.change();
         let stored = bench.snapshot();
         assert!(bench.disk.cached_bytes() > MIB / 2);
-        bench.disk.evict(stored, &[], u64::MAX).unwrap();
+        assert!(bench.disk.evict(stored, &[], u64::MAX).unwrap() > MIB / 2);
         wait_for("the space", || bench.disk.cached_bytes() < 32 << 10);
         bench.check();
         bench.freeze();

@@ -70,7 +70,7 @@ impl Engine {
         let fetcher = Arc::new(Fetcher::new(source, bytes, Arc::clone(&timeout)));
         let base = match &description.base {
             BaseKind::Image { path, bytes } => {
-                Base::Image { file: File::open(dir.join(path))?, bytes: *bytes }
+                Base::Image { file: File::open(dir.join(path))?, bytes: *bytes, map: Arc::default() }
             }
             BaseKind::Lazy => {
                 Base::Lazy(Arc::new(Lazy::open(dir, description.base_bytes(), Arc::clone(&fetcher))?))

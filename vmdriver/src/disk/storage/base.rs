@@ -6,14 +6,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use rustix::fs::SeekFrom;
-
+use super::image_map::ImageMap;
 use super::lazy::Lazy;
 
 /// The read-only base of a disk.
 pub(crate) enum Base {
     /// A raw image, never written to.
-    Image { file: File, bytes: u64 },
+    Image { file: File, bytes: u64, map: Arc<ImageMap> },
     /// Chunks fetched on demand.
     Lazy(Arc<Lazy>),
 }
@@ -22,7 +21,7 @@ impl Base {
     /// Fills the buffer. Reads past the end of the base return zeros.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match self {
-            Self::Image { file, bytes } => file.read_exact_at(inside(*bytes, offset, buffer), offset),
+            Self::Image { file, bytes, .. } => file.read_exact_at(inside(*bytes, offset, buffer), offset),
             Self::Lazy(lazy) => lazy.read(offset, inside(lazy.bytes(), offset, buffer)),
         }
     }
@@ -34,11 +33,11 @@ impl Base {
         let mut at = range.start;
         while at < range.end {
             let (end, is_hole) = match self {
-                Self::Image { file, bytes } => next_part(file, *bytes, at),
+                Self::Image { file, bytes, map } => map.next_part(file, *bytes, at),
                 Self::Lazy(lazy) if at >= lazy.bytes() => (u64::MAX, true),
                 Self::Lazy(lazy) => lazy.next_part(at..range.end.min(lazy.bytes()))?,
             };
-            // Make progress whatever the file system returns.
+            // Make progress whatever the source returns.
             let end = end.clamp(at + 1, range.end);
             let is_full = parts.len() == parts_max;
             match parts.last_mut() {
@@ -57,21 +56,4 @@ pub(super) fn inside(bytes: u64, offset: u64, buffer: &mut [u8]) -> &mut [u8] {
     let (inside, past) = buffer.split_at_mut(bytes.saturating_sub(offset).min(buffer.len() as u64) as usize);
     past.fill(0);
     inside
-}
-
-/// Returns the end of the part that starts at `at`, and whether it is a hole.
-fn next_part(file: &File, bytes: u64, at: u64) -> (u64, bool) {
-    if at >= bytes {
-        return (u64::MAX, true);
-    }
-    match rustix::fs::seek(file, SeekFrom::Data(at)) {
-        Ok(data) if data > at => (data, true),
-        Ok(_) => match rustix::fs::seek(file, SeekFrom::Hole(at)) {
-            Ok(hole) => (hole.min(bytes), false),
-            Err(_) => (bytes, false),
-        },
-        Err(rustix::io::Errno::NXIO) => (u64::MAX, true),
-        // The file system does not report holes.
-        Err(_) => (bytes, false),
-    }
 }

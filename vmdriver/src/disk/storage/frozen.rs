@@ -11,6 +11,7 @@ use sustain_store::RegionSource;
 use super::base::{Base, inside};
 use super::description::{BaseKind, Description};
 use super::fetcher::for_each_chunk;
+use super::image_map::ImageMap;
 use super::layer::Layer;
 use super::lazy::{CACHE, cache_geometry};
 use super::map::Unit;
@@ -35,25 +36,35 @@ enum FrozenBase {
 impl FrozenSource {
     /// Opens the disk as of the freeze of this layer. Concurrent folding of older layers does not affect reads, but
     /// nothing may be evicted while it is read.
-    pub(crate) fn open(dir: &Path, layer: u64, source: Arc<dyn BlockSource>) -> io::Result<Self> {
-        Self::of(dir, source, |bytes| open_below(dir, layer, bytes))
+    pub(crate) fn open(
+        dir: &Path,
+        layer: u64,
+        source: Arc<dyn BlockSource>,
+        map: Arc<ImageMap>,
+    ) -> io::Result<Self> {
+        Self::of(dir, source, map, |bytes| open_below(dir, layer, bytes))
     }
 
     /// Opens only the lowest layer and the base.
-    pub(crate) fn open_folded(dir: &Path, source: Arc<dyn BlockSource>) -> io::Result<Self> {
-        Self::of(dir, source, |bytes| Ok(vec![open_lower(dir, bytes)?]))
+    pub(crate) fn open_folded(
+        dir: &Path,
+        source: Arc<dyn BlockSource>,
+        map: Arc<ImageMap>,
+    ) -> io::Result<Self> {
+        Self::of(dir, source, map, |bytes| Ok(vec![open_lower(dir, bytes)?]))
     }
 
     fn of(
         dir: &Path,
         source: Arc<dyn BlockSource>,
+        map: Arc<ImageMap>,
         layers: impl FnOnce(u64) -> io::Result<Vec<Arc<Layer>>>,
     ) -> io::Result<Self> {
         let description = Description::load(dir)?;
         let bytes = description.disk_bytes;
         let base = match &description.base {
             BaseKind::Image { path, bytes } => {
-                FrozenBase::Image(Base::Image { file: File::open(dir.join(path))?, bytes: *bytes })
+                FrozenBase::Image(Base::Image { file: File::open(dir.join(path))?, bytes: *bytes, map })
             }
             BaseKind::Lazy => {
                 let bytes = description.base_bytes();

@@ -6,6 +6,7 @@ pub(crate) mod base;
 pub(crate) mod description;
 pub(crate) mod fetcher;
 pub(crate) mod frozen;
+pub(crate) mod image_map;
 pub(crate) mod layer;
 pub(crate) mod lazy;
 mod map;

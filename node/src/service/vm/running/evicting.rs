@@ -9,7 +9,7 @@ use sustain_vmdriver::REGION_DISK;
 use sustain_vmdriver::disk::BlockSource;
 
 use super::Running;
-use crate::logic::cache::{Space, bytes_to_evict};
+use crate::logic::cache::{Evictor, Space};
 use crate::replica::repair::Repairer;
 use crate::service::vm::lazy::Backing;
 use crate::service::vm::recorder::Failure;
@@ -25,13 +25,14 @@ pub(in crate::service::vm) struct Evicting {
     /// A directory on the file system of the disk's blocks.
     directory: PathBuf,
     due_ms: u64,
+    evictor: Evictor,
     /// The snapshot that was opened for the last eviction, and its disk.
     stored: Option<(SnapshotId, Arc<dyn BlockSource>)>,
 }
 
 impl Evicting {
-    pub(in crate::service::vm) const fn new(repairer: Repairer, directory: PathBuf) -> Self {
-        Self { repairer, directory, due_ms: 0, stored: None }
+    pub(in crate::service::vm) fn new(repairer: Repairer, directory: PathBuf) -> Self {
+        Self { repairer, directory, due_ms: 0, evictor: Evictor::default(), stored: None }
     }
 }
 
@@ -56,7 +57,7 @@ impl Running {
             return;
         };
         evicting.due_ms = now_ms + LOOK_INTERVAL_MS;
-        if let Err(error) = self.evict(&mut evicting) {
+        if let Err(error) = self.evict(&mut evicting, now_ms) {
             let error = error_chain(&*error);
             tracing::warn!(service = %self.settings.service, error, "cannot free the space of the disk's cache");
             evicting.due_ms = now_ms + RETRY_MS;
@@ -64,10 +65,12 @@ impl Running {
         self.settings.evicting = Some(evicting);
     }
 
-    fn evict(&mut self, evicting: &mut Evicting) -> Result<(), Failure> {
+    fn evict(&mut self, evicting: &mut Evicting, now_ms: u64) -> Result<(), Failure> {
         let Some(parent) = self.parent else { return Ok(()) };
         let Some(space) = space_of(&evicting.directory) else { return Ok(()) };
-        let Some(bytes) = bytes_to_evict(space, self.vm.cached_disk_bytes()) else { return Ok(()) };
+        let Some(bytes) = evicting.evictor.bytes_to_evict(now_ms, space, self.vm.cached_disk_bytes()) else {
+            return Ok(());
+        };
         let store = &self.settings.store;
         if !store.packs_absent(parent, 1)?.is_empty() {
             return Ok(());
@@ -83,6 +86,8 @@ impl Running {
         let changes = self.logging.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
         let disk = changes.regions.iter().find(|(name, _)| name.as_str() == REGION_DISK);
         let unsaved = disk.map_or_else(Vec::new, |(_, region)| region.ranges());
-        Ok(self.vm.evict_disk(stored.clone(), &unsaved, bytes)?)
+        let evicted_bytes = self.vm.evict_disk(stored.clone(), &unsaved, bytes)?;
+        evicting.evictor.evicted(now_ms, evicted_bytes);
+        Ok(())
     }
 }

@@ -40,7 +40,7 @@ fn serve_with(
     let image = dir.path().join("image");
     File::create(&image).unwrap().set_len(BYTES).unwrap();
     Stack::create(dir.path(), BYTES).unwrap();
-    let base = Base::Image { file: File::open(&image).unwrap(), bytes: BYTES };
+    let base = Base::Image { file: File::open(&image).unwrap(), bytes: BYTES, map: Arc::default() };
     let mut volume = Volume::new(BYTES, Stack::open(dir.path(), BYTES).unwrap(), base, false);
     let _node = throttle
         .map(|hold| server::serve(dir.path(), Label::NO_VM, SharedHold(hold), Arc::default()).unwrap());

@@ -47,7 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn open(dir: &Path, image: &Path) -> Volume {
     let bytes = fs::metadata(image).unwrap().len();
-    let base = Base::Image { file: File::open(image).unwrap(), bytes };
+    let base = Base::Image { file: File::open(image).unwrap(), bytes, map: Arc::default() };
     Volume::new(BYTES, Stack::open(dir, BYTES).unwrap(), base, false)
 }
 
@@ -76,7 +76,8 @@ struct Frozen {
 
 /// A reopened frozen layer must show the disk as of the freeze, and report every change since the previous freeze.
 fn check_frozen(dir: &Path, frozen: &Frozen) {
-    let source = FrozenSource::open(dir, frozen.layer, Arc::new(Newest::new(BYTES, None))).unwrap();
+    let source =
+        FrozenSource::open(dir, frozen.layer, Arc::new(Newest::new(BYTES, None)), Arc::default()).unwrap();
     let mut bytes = vec![0xee; BYTES as usize];
     source.read_at(0, &mut bytes).unwrap();
     assert!(bytes == frozen.content, "the frozen layer {} changed", frozen.layer);
