@@ -8,6 +8,7 @@ pub(super) const CHECKSUM_BYTES: usize = 16;
 
 /// The reasons for which a replica cannot keep its incarnation.
 pub(super) const DAMAGED: &str = "its file is damaged";
+pub(super) const UNREADABLE: &str = "its disk cannot read a part of its file";
 pub(super) const COPIED: &str = "its directory was copied or restored";
 
 /// Completes a frame that lacks only its checksum.

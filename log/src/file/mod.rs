@@ -1,5 +1,6 @@
 //! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until the cluster allows those.
 
+mod bad_blocks;
 pub(crate) mod frame;
 pub(crate) mod packs;
 mod parts;
@@ -16,6 +17,8 @@ use sustain_proto::PackId;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_store::disk::{Disk, DiskFile};
 
+use self::bad_blocks::{is_bad_block, read_around};
+use self::frame::UNREADABLE;
 use self::packs::Packs;
 use self::segments::Segments;
 use self::table::TABLE_BYTES;
@@ -59,7 +62,7 @@ pub struct LogFile {
 /// Whether a file has segments. Either of its tables may be damaged.
 fn is_segmented(file: &dyn DiskFile) -> io::Result<bool> {
     let mut bytes = vec![0; file.bytes()?.min(2 * TABLE_BYTES) as usize];
-    file.read_at(0, &mut bytes)?;
+    read_around(file, 0, &mut bytes)?;
     let has_table = bytes.chunks(TABLE_BYTES as usize).any(|table| table.starts_with(table::MAGIC));
     Ok(has_table && !bytes.starts_with(v1::MAGIC))
 }
@@ -77,11 +80,11 @@ pub(crate) fn load_tail(tail: Option<UnsavedTail>) -> io::Result<Option<UnsavedT
 impl LogFile {
     /// Opens a replica, whose file is created by its first change.
     ///
-    /// `place` identifies the directory, and must differ for a copy of it. A file that is absent, damaged or copied
-    /// may lack what the replica has acknowledged, so the replica then takes the new `incarnation`.
+    /// `place` identifies the directory, and must differ for a copy of it. A file that is absent, damaged, partly
+    /// unreadable or copied may lack what the replica has acknowledged, so the replica then takes the new `incarnation`.
     ///
     /// # Errors
-    /// If the file cannot be read.
+    /// If the file cannot be read for another reason than its own bad blocks.
     pub fn open(disk: Arc<dyn Disk>, path: &Path, place: u64, incarnation: u64) -> io::Result<Self> {
         let mut log = Self {
             disk,
@@ -101,20 +104,40 @@ impl LogFile {
         Ok(log)
     }
 
+    /// Applies the file to an empty replica, as far as it is intact. The inner error says why the replica cannot keep
+    /// its incarnation.
+    fn load(&mut self, replica: &mut Replica, end: u64) -> io::Result<Result<Storage, &'static str>> {
+        let file = match self.disk.open(&self.path, true) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Ok(Storage::Unwritten)),
+            opened => opened?,
+        };
+        if !is_segmented(&*file)? {
+            return Ok(Frames::read(file, replica, self.place)?.map(Storage::Frames));
+        }
+        self.has_segments = true;
+        Ok(match Segments::read(file, self.packs(), replica, self.place, end)? {
+            // An append would fail at such a block.
+            Ok(segments) if segments.has_bad_blocks => Ok(Storage::Unwritten),
+            Ok(segments) => Ok(Storage::Segments(Box::new(segments))),
+            Err(reason) => Err(reason),
+        })
+    }
+
     /// Replaces the replica with the contents of its file. Segments whose frames do not reach `end` are damaged.
     fn read(&mut self, end: u64) -> io::Result<()> {
-        let mut replica =
-            Replica { bytes_max: self.replica.bytes_max, ..Replica::new(self.next_incarnation) };
-        let storage = match self.disk.open(&self.path, true) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Storage::Unwritten),
-            Err(error) => return Err(error),
-            Ok(file) if is_segmented(&*file)? => {
-                self.has_segments = true;
-                Segments::read(file, self.packs(), &mut replica, self.place, end)?
-                    .map(Box::new)
-                    .map(Storage::Segments)
-            }
-            Ok(file) => Frames::read(file, &mut replica, self.place)?.map(Storage::Frames),
+        let empty = Replica { bytes_max: self.replica.bytes_max, ..Replica::new(self.next_incarnation) };
+        let mut replica = empty.clone();
+        let mut loaded = self.load(&mut replica, end);
+        // A disk that fails as a whole may return with the file intact. The file is given up only if it fails again
+        // after the disk has taken a write.
+        if loaded.as_ref().is_err_and(is_bad_block) {
+            self.probe_disk()?;
+            replica = empty;
+            loaded = self.load(&mut replica, end);
+        }
+        let storage = match loaded {
+            Err(error) if is_bad_block(&error) => Err(UNREADABLE),
+            loaded => loaded?,
         };
         self.reset = storage.as_ref().err().copied();
         self.storage = storage.unwrap_or(Storage::Unwritten);
@@ -241,13 +264,27 @@ impl LogFile {
         }
     }
 
-    /// Replaces the file with one that has only the replica's present contents.
-    fn rewrite(&mut self) -> io::Result<()> {
+    /// The path for a temporary file, from which any earlier one is removed.
+    fn free_temporary(&self) -> io::Result<PathBuf> {
         let temporary = self.path.with_extension("new");
         match self.disk.remove(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(temporary),
         }
+    }
+
+    /// Fails unless the disk can write and sync a new file.
+    fn probe_disk(&self) -> io::Result<()> {
+        let temporary = self.free_temporary()?;
+        let file = self.disk.create(&temporary)?;
+        file.write_at(0, &[0])?;
+        file.sync()?;
+        self.disk.remove(&temporary)
+    }
+
+    /// Replaces the file with one that has only the replica's present contents.
+    fn rewrite(&mut self) -> io::Result<()> {
+        let temporary = self.free_temporary()?;
         let write = || {
             let file = self.disk.create(&temporary)?;
             let written = if self.has_segments {

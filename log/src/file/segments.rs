@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{PackId, Term, bounded};
 use sustain_store::disk::DiskFile;
 
+use super::bad_blocks::{bad_block, is_bad_block, read_around};
 use super::frame::{CHECKSUM_BYTES, COPIED, DAMAGED, seal, unseal};
 use super::packs::Packs;
 use super::parts::Parts;
@@ -137,11 +138,26 @@ pub(crate) struct Segments {
     frames: VecDeque<(u64, u64)>,
     renewal: Option<Renewal>,
     packs: Packs,
+    /// Whether some blocks could not be read, although the replica is complete without them.
+    pub(super) has_bad_blocks: bool,
 }
 
 impl Segments {
+    fn new(file: Box<dyn DiskFile>, table: Table, packs: Packs) -> Self {
+        let last = table.begin..table.begin;
+        Self {
+            file: file.into(),
+            table,
+            last,
+            frames: VecDeque::new(),
+            renewal: None,
+            packs,
+            has_bad_blocks: false,
+        }
+    }
+
     /// Applies a file, whose frames must reach the address `end`, to an empty replica. The inner error says why the
-    /// replica cannot keep its incarnation.
+    /// replica cannot keep its incarnation. An `end` of 0 is unknown.
     pub(crate) fn read(
         file: Box<dyn DiskFile>,
         packs: Packs,
@@ -151,21 +167,25 @@ impl Segments {
     ) -> io::Result<Result<Self, &'static str>> {
         let file_bytes = file.bytes()?;
         let mut tables = vec![0; file_bytes.min(2 * TABLE_BYTES) as usize];
-        file.read_at(0, &mut tables)?;
+        let has_bad_blocks = read_around(&*file, 0, &mut tables)?.is_some();
         // The first table is written first, so it is never the older one.
         let table = tables.chunks(TABLE_BYTES as usize).find_map(Table::from_frame);
         let Some(table) = table.filter(|table| table.file_bytes() <= file_bytes) else {
-            return Ok(Err(DAMAGED));
+            return if has_bad_blocks { Err(bad_block()) } else { Ok(Err(DAMAGED)) };
         };
         replica.apply(Record { promised: table.promised, start: table.start.clone(), entries: Vec::new() });
-        let last = table.begin..table.begin;
-        let mut segments =
-            Self { file: file.into(), table, last, frames: VecDeque::new(), renewal: None, packs };
+        let mut segments = Self { has_bad_blocks, ..Self::new(file, table, packs) };
         loop {
-            let is_applied = match segments.read_frame()? {
-                Next::Frame(frame) => segments.apply(*frame, replica),
-                Next::Incomplete => false,
-                Next::End => break,
+            let is_applied = match segments.read_frame() {
+                Ok(Next::Frame(frame)) => segments.apply(*frame, replica),
+                Ok(Next::Incomplete) => false,
+                Ok(Next::End) => break,
+                // The append of this frame has failed, so the replica has not acknowledged it.
+                Err(error) if is_bad_block(&error) && end > 0 && segments.last.end >= end => {
+                    segments.has_bad_blocks = true;
+                    break;
+                }
+                Err(error) => return Err(error),
             };
             if !is_applied {
                 return Ok(Err(DAMAGED));
@@ -238,10 +258,21 @@ impl Segments {
         unseal(&frame, &prefix).map_or(Ok(Next::End), |(body, _)| decode_body(body, address, &mut self.packs))
     }
 
+    /// Reads up to this many bytes from an address after the last frame, with zeros in place of bad blocks.
+    fn read_unused(&mut self, address: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        let mut read = Vec::new();
+        for part in self.table.locate(address..self.table.limit().min(address + bytes as u64)) {
+            let start = read.len();
+            read.resize(start + (part.end - part.start) as usize, 0);
+            self.has_bad_blocks |= read_around(&*self.file, part.start, &mut read[start..])?.is_some();
+        }
+        Ok(read)
+    }
+
     /// Whether a frame begins after the one that could not be read. That one was then synced, and no crash has torn it.
-    fn has_later_frame(&self) -> io::Result<bool> {
+    fn has_later_frame(&mut self) -> io::Result<bool> {
         for first in (self.last.end + 1..self.table.limit()).step_by(SEGMENT_BYTES as usize) {
-            let bytes = self.read_at(first, SEGMENT_BYTES as usize + PREFIX_BYTES)?;
+            let bytes = self.read_unused(first, SEGMENT_BYTES as usize + PREFIX_BYTES)?;
             let mut windows = bytes.windows(PREFIX_BYTES).zip(first..);
             if windows.any(|(window, address)| window.starts_with(MAGIC) && window == prefix(address)) {
                 return Ok(true);
@@ -319,8 +350,7 @@ impl Segments {
             slots: Vec::new(),
         };
         file.write_at(0, &[0; 2 * TABLE_BYTES as usize])?;
-        let mut segments =
-            Self { file: file.into(), table, last: 0..0, frames: VecDeque::new(), renewal: None, packs };
+        let mut segments = Self::new(file, table, packs);
         for entries in replica.chain.iter().flat_map(Chain::batches) {
             // The pack files still belong to the file that this one will replace.
             let entries = entries.iter().map(Entry::loaded).collect::<io::Result<Vec<_>>>()?;

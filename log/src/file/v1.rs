@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sustain_store::disk::DiskFile;
 
+use super::bad_blocks::{bad_block, read_around};
 use super::frame::{COPIED, DAMAGED, seal, unseal};
 use crate::chain::Chain;
 use crate::limits::{MESSAGE_BYTES_MAX, REPLICA_BYTES_MAX};
@@ -91,7 +92,13 @@ impl Frames {
         place: u64,
     ) -> io::Result<Result<Self, &'static str>> {
         let mut bytes = vec![0; file.bytes()?.min(FILE_BYTES_MAX) as usize];
-        file.read_at(0, &mut bytes)?;
+        if let Some(first_bad) = read_around(&*file, 0, &mut bytes)? {
+            // What precedes a bad block looks like a whole file, but must not get its incarnation.
+            let incarnation = replica.incarnation;
+            let _ = load(replica, place, &bytes[..first_bad]);
+            replica.incarnation = incarnation;
+            return Err(bad_block());
+        }
         let last = load(replica, place, &bytes);
         Ok(last.map(|last| Self { file, length: last.end as u64, last: bytes[last].to_vec() }))
     }

@@ -1,5 +1,6 @@
 //! Tests of the log, and the values that they share.
 
+mod bad_blocks;
 mod checkpoints;
 mod copies;
 mod crashes;
