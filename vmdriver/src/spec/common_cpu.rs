@@ -49,9 +49,13 @@ impl Identity {
     /// The identity for a guest that runs on both hosts. Intel's stands for hosts of both vendors, because the
     /// defences that a guest chooses for it work on AMD too.
     fn common_with(self, other: Self) -> Self {
+        let is_amd = self.vendor == Vendor::Amd && other.vendor == Vendor::Amd;
         if self == other {
             self
-        } else if self.vendor == Vendor::Amd && other.vendor == Vendor::Amd {
+        } else if is_amd && self.family == other.family {
+            // Linux chooses AMD's defences by the family, and that of Zen 1 against SRSO does not protect Zen 3.
+            std::cmp::min_by_key(self, other, |identity| (identity.model, identity.stepping))
+        } else if is_amd {
             Self::EXPOSED_AMD
         } else {
             Self::EXPOSED_INTEL
@@ -190,6 +194,7 @@ mod tests {
         assert_eq!(common(&["intel-6.151.5", "intel-6.158.10"]), "common-intel-6.158.13-1");
         assert_eq!(common(&["intel-6.122.8", "intel-6.158.10", "intel-6.122.8"]), "common-intel-6.158.13-1");
         assert_eq!(common(&["amd-25.33.0", "amd-23.113.0"]), "common-amd-23.1.2-1");
+        assert_eq!(common(&["amd-25.97.2", "amd-25.33.0", "amd-25.80.0"]), "common-amd-25.33.0-1");
         assert_eq!(common(&["intel-6.151.5", "intel-6.151.5"]), "common-intel-6.151.5-1");
     }
 
