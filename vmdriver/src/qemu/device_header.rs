@@ -54,6 +54,9 @@ pub(crate) struct MachineDescription {
     pub(crate) qemu: String,
     /// The CPU features visible to the guest.
     pub(crate) features: Vec<FeatureWord>,
+    /// The width of the physical addresses with which the guest has booted. Releases up to 0.4.0 do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) address_bits: Option<u32>,
     /// The guest clock's history up to the snapshot. Earlier releases neither write nor read it.
     #[serde(default)]
     pub(crate) clock: ClockHistory,
@@ -182,6 +185,7 @@ impl MachineDescription {
             is_memory_optional: false,
             may_be_frozen: false,
             features: Vec::new(),
+            address_bits: None,
             clock: ClockHistory::default(),
             ..self.clone()
         }
@@ -244,6 +248,19 @@ impl MachineDescription {
             }
         }
         Ok(())
+    }
+
+    /// Checks that another CPU's physical addresses are as wide. UEFI places the devices at the top of that range, and
+    /// QEMU loads such a state on a narrower CPU without complaint.
+    pub(crate) fn check_address_bits(&self, here: &Self) -> Result<(), Mismatch> {
+        match (self.address_bits, here.address_bits) {
+            (Some(saved), Some(here)) if here < saved => Err(Mismatch {
+                what: "physical address width",
+                saved: format!("{saved} bits"),
+                here: format!("{here} bits"),
+            }),
+            _ => Ok(()),
+        }
     }
 }
 

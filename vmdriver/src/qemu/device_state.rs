@@ -98,13 +98,23 @@ pub(crate) fn begin_save(qmp: &mut Client) -> Result<Pending, QmpError> {
     qmp.begin("xen-save-devices-state", &arguments, limits::DEVICE_SAVE_TIMEOUT)
 }
 
+/// Queries a property of the guest's first CPU.
+fn cpu_property(qmp: &mut Client, property: &str) -> Result<Value, QmpError> {
+    let cpus = qmp.execute("query-cpus-fast", json!({}), QMP_COMMAND_TIMEOUT)?;
+    let path = cpus.pointer("/0/qom-path").ok_or(QmpError::Protocol { what: "invalid list of CPUs" })?;
+    qmp.execute("qom-get", json!({ "path": path, "property": property }), QMP_COMMAND_TIMEOUT)
+}
+
+/// Queries the width of the guest's physical addresses.
+pub(crate) fn address_bits(qmp: &mut Client) -> Result<u32, QmpError> {
+    serde_json::from_value(cpu_property(qmp, "phys-bits")?)
+        .map_err(|_| QmpError::Protocol { what: "invalid physical address width" })
+}
+
 /// Queries the features of the guest's first CPU.
 pub(crate) fn features(qmp: &mut Client) -> Result<Vec<FeatureWord>, QmpError> {
     const WRONG: QmpError = QmpError::Protocol { what: "invalid CPU features" };
-    let cpus = qmp.execute("query-cpus-fast", json!({}), QMP_COMMAND_TIMEOUT)?;
-    let path = cpus.pointer("/0/qom-path").ok_or(WRONG)?.clone();
-    let arguments = json!({ "path": path, "property": "feature-words" });
-    let words = qmp.execute("qom-get", arguments, QMP_COMMAND_TIMEOUT)?;
+    let words = cpu_property(qmp, "feature-words")?;
     let number = |word: &Value, name: &str| u32::try_from(word.get(name)?.as_u64()?).ok();
     let read = |word: &Value| {
         Some(FeatureWord {

@@ -233,11 +233,13 @@ impl Machine {
     /// Describes the machine, including its CPU features.
     pub(crate) fn describe(&mut self, blueprint: &Blueprint) -> Result<MachineDescription, StartError> {
         let (major, minor, micro) = self.qmp.version();
-        let features = device_state::features(&mut self.qmp)
-            .map_err(|source| start_failure(&self.process, "querying CPU features", source))?;
+        let failed = |source| start_failure(&self.process, "querying CPU features", source);
+        let features = device_state::features(&mut self.qmp).map_err(failed)?;
+        let address_bits = device_state::address_bits(&mut self.qmp).map_err(failed)?;
         Ok(MachineDescription {
             qemu: format!("{major}.{minor}.{micro}"),
             features,
+            address_bits: Some(address_bits),
             ..blueprint.description()
         })
     }

@@ -273,6 +273,9 @@ pub(super) fn fit_to(
 ) -> Result<MachineDescription, StartError> {
     let mut here = machine.describe(&plan.blueprint)?;
     saved.check_features(&here.features).map_err(incompatible)?;
+    saved.check_address_bits(&here).map_err(incompatible)?;
+    // The guest keeps the width that it has found at its boot, so it can return to a narrower host.
+    here.address_bits = saved.address_bits;
     if saved.has_data_port {
         machine.add_data_port(&mut here)?;
     }

@@ -78,6 +78,15 @@ fn the_machine_must_match_but_the_qemu_version_may_differ() {
     let other = edited(&regions, &format!("{prefix}{bits}"), &format!("{prefix}{more}"));
     assert_refused(restore(dir.path(), &same, &other), "CPU features");
 
+    let wider = edited(&regions, r#""address_bits":40"#, r#""address_bits":46"#);
+    assert_refused(restore(dir.path(), &same, &wider), "physical address width");
+    let narrower = edited(&regions, r#""address_bits":40"#, r#""address_bits":39"#);
+    let mut vm = restore(dir.path(), &same, &narrower).unwrap();
+    let mut later = Regions::default();
+    vm.snapshot(SnapshotScope::Whole, &mut later).unwrap();
+    vm.stop().unwrap();
+    assert!(String::from_utf8_lossy(&later.0["device"]).contains(r#""address_bits":39"#));
+
     let version = description.split_once(r#""qemu":""#).unwrap().1.split_once('"').unwrap().0;
     let other_version: String = version.chars().map(|c| if c.is_ascii_digit() { '9' } else { c }).collect();
     let other = edited(&regions, &format!(r#""qemu":"{version}""#), &format!(r#""qemu":"{other_version}""#));
