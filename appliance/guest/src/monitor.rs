@@ -28,6 +28,9 @@ const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// The file that exists while the guest has an IPv4 address.
 const ADDRESS_FILE: &str = "/run/address";
 
+/// The time at which the appliance was built, in seconds since 1970.
+const BUILT_FILE: &str = "/usr/lib/sustain/built";
+
 /// The list of the services that must keep running, which `apply` writes.
 const SERVERS_FILE: &str = "/data/current/servers";
 
@@ -90,8 +93,14 @@ fn start_watching() -> io::Result<()> {
     thread::Builder::new().spawn(|| shares::watch(Path::new(ADDRESS_FILE))).map(drop)
 }
 
+/// The last line of a report.
+fn built_line() -> io::Result<String> {
+    Ok(format!("built {}\n", std::fs::read_to_string(BUILT_FILE)?.trim()))
+}
+
 pub(crate) fn run() -> io::Result<()> {
     let started = Instant::now();
+    let built = built_line().unwrap_or_default();
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, STATUS_PORT))?;
     start_watching()?;
     loop {
@@ -102,6 +111,7 @@ pub(crate) fn run() -> io::Result<()> {
                 answer += "nearly-full\n";
             }
             answer += &shares::report();
+            answer += &built;
             stream.set_write_timeout(Some(PING_PATIENCE))?;
             // A probe reads only the first word.
             let _ = stream.write_all(answer.as_bytes());
@@ -112,6 +122,7 @@ pub(crate) fn run() -> io::Result<()> {
 /// Keeps writing the answer to a serial port, for a guest to which its node cannot connect.
 pub(crate) fn report(device: &str) -> io::Result<()> {
     let started = Instant::now();
+    let built = built_line().unwrap_or_default();
     let mut port = std::fs::File::options().write(true).open(device)?;
     start_watching()?;
     loop {
@@ -123,6 +134,7 @@ pub(crate) fn report(device: &str) -> io::Result<()> {
             answer += "nearly-full\t";
         }
         answer += &shares::report().replace('\n', "\t");
+        answer += &built.replace('\n', "\t");
         let mut lines = b"\nbegin\n".to_vec();
         for part in answer.as_bytes().chunks(LINE_BYTES) {
             lines.extend([b"<", part, b">\n"].concat());

@@ -87,6 +87,7 @@ impl Section<'_> {
         lines.extend(self.branches());
         lines.extend(self.notes());
         lines.extend(self.containers());
+        lines.extend(self.appliance());
         lines.extend(self.proofs());
         lines.push(format!("ports: {}", self.ports()));
         lines.push(format!("traffic: {}", self.traffic()));
@@ -114,6 +115,19 @@ impl Section<'_> {
             }
         };
         Some(format!("containers: {states}"))
+    }
+
+    /// The age of the appliance, which gets no security updates by itself.
+    fn appliance(&self) -> Option<String> {
+        let application = self.service.overview.application.as_ref().filter(|it| it.containers.is_some())?;
+        let age = match application.appliance_built_ms {
+            Some(built_ms) => format!("built {}", self.report.ago(built_ms)),
+            None => "of version 0.4.0 or older".to_owned(),
+        };
+        Some(format!(
+            "appliance: {age}; `snapctl service update {} --appliance` replaces it",
+            self.service.name()
+        ))
     }
 
     fn last_failover(&self) -> Option<String> {

@@ -46,6 +46,10 @@ impl Container {
 pub struct Application {
     /// The containers; none if the guest or its Docker does not answer.
     pub containers: Option<Vec<Container>>,
+    /// When the appliance was built, in milliseconds since 1970; none without containers, or for an appliance of
+    /// version 0.4.0 or older.
+    #[serde(default)]
+    pub appliance_built_ms: Option<u64>,
 }
 
 /// What a node knows of the Docker in a guest.
@@ -62,7 +66,10 @@ pub(crate) enum Docker {
     Absent,
     /// Docker runs, but the guest has no address on its LAN.
     Unaddressed,
-    Lists(Vec<Container>),
+    Lists {
+        containers: Vec<Container>,
+        appliance_built_ms: Option<u64>,
+    },
 }
 
 impl Docker {
@@ -74,7 +81,10 @@ impl Docker {
             Ok(Some(_)) if lines.next() == Some("unaddressed") => Self::Unaddressed,
             Ok(Some(all)) => {
                 let clean = |it: &Container| Container { name: plain(&it.name), state: plain(&it.state) };
-                Self::Lists(all.iter().map(clean).collect())
+                Self::Lists {
+                    containers: all.iter().map(clean).collect(),
+                    appliance_built_ms: built_ms(report),
+                }
             }
             Ok(None) if lines.next() == Some("slow") => Self::Slow,
             Ok(None) => Self::Absent,
@@ -89,7 +99,7 @@ impl Docker {
 
     pub(crate) fn containers(&self) -> Option<&[Container]> {
         match self {
-            Self::Lists(all) => Some(all),
+            Self::Lists { containers, .. } => Some(containers),
             _ => None,
         }
     }
@@ -109,9 +119,20 @@ pub(crate) fn absent_shares(report: &str) -> Vec<String> {
     report.lines().skip(2).filter_map(|line| line.strip_prefix("absent ")).map(plain).collect()
 }
 
+/// The time at which the appliance was built, if a report has it.
+fn built_ms(report: &str) -> Option<u64> {
+    let seconds = report.lines().skip(2).find_map(|line| line.strip_prefix("built "))?;
+    seconds.parse::<u64>().ok()?.checked_mul(1_000)
+}
+
 impl From<&Docker> for Application {
     fn from(docker: &Docker) -> Self {
-        Self { containers: docker.containers().map(<[Container]>::to_vec) }
+        match docker.clone() {
+            Docker::Lists { containers, appliance_built_ms } => {
+                Self { containers: Some(containers), appliance_built_ms }
+            }
+            _ => Self::default(),
+        }
     }
 }
 
@@ -130,7 +151,10 @@ mod tests {
         let containers = vec![Container { name: "db".to_owned(), state: "healthy".to_owned() }];
         let report = format!("working\n{}\n", serde_json::to_string(&containers).unwrap());
         let bytes = crate::frozen::assert_bytes("appliance-report", &[report.into_bytes()]).remove(0);
-        assert_eq!(Docker::parse(&String::from_utf8(bytes).unwrap()), Docker::Lists(containers));
+        assert_eq!(
+            Docker::parse(&String::from_utf8(bytes).unwrap()),
+            Docker::Lists { containers, appliance_built_ms: None }
+        );
     }
 
     proptest! {
@@ -157,5 +181,11 @@ mod tests {
         let report = "working\n[]\nnearly-full\nabsent photos\nabsent films\n";
         crate::frozen::assert_bytes("appliance-report-8", &[report.as_bytes().to_vec()]);
         assert_eq!(absent_shares(report), ["photos", "films"]);
+    }
+
+    #[test]
+    fn the_last_line_has_the_age_of_the_appliance() {
+        let docker = Docker::parse("working\n[]\nnearly-full\nbuilt 1800000000\n");
+        assert_eq!(Application::from(&docker).appliance_built_ms, Some(1_800_000_000_000));
     }
 }
