@@ -6,6 +6,7 @@ use std::process::Command;
 
 use serde::Deserialize;
 use sustain_node::admin::doctor::Finding;
+use sustain_node::config::ServiceSpec;
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
@@ -20,6 +21,9 @@ const HOW_TO_GET: &str = "install the package sustain-appliance, which `make app
 /// The system's file system lies between this offset and the end of the disk image.
 pub(super) const SYSTEM_OFFSET: u64 = 1 << 20;
 
+/// The largest disk on which an appliance without the feature `large-disk` is safe.
+pub(crate) const SMALL_DISK_BYTES_MAX: u64 = 2 << 40;
+
 pub(crate) struct Appliance {
     pub(crate) disk: PathBuf,
     pub(super) compose: PathBuf,
@@ -31,6 +35,20 @@ pub(crate) struct Appliance {
 pub(crate) struct Features(String);
 
 impl Features {
+    /// The file in an appliance's system partition that names its features.
+    pub(crate) const FILE: &str = "/usr/lib/sustain/common.sh";
+
+    /// Finds the features in the text of [`Self::FILE`].
+    pub(crate) fn in_file(text: &str) -> Self {
+        let words = text.lines().find_map(|line| line.strip_prefix("features="));
+        Self(words.unwrap_or_default().trim_matches('\'').to_owned())
+    }
+
+    /// Whether it can use a disk of more than [`SMALL_DISK_BYTES_MAX`].
+    pub(crate) fn has_large_disk(&self) -> bool {
+        self.has("large-disk")
+    }
+
     fn has(&self, feature: &str) -> bool {
         self.0.split_whitespace().any(|word| word == feature)
     }
@@ -87,6 +105,16 @@ impl Appliance {
     pub(crate) fn check_network(&self, network: Network) -> Result<(), Failure> {
         if network == Network::Lan && !self.features().has("lan") {
             let what = "this version of the appliance cannot run on the LAN";
+            return Err(Failure::new(exit::FAILURE, what).with_hint(HOW_TO_GET));
+        }
+        Ok(())
+    }
+
+    /// Fails if this version of the appliance cannot use the service's disk.
+    pub(crate) fn check_disk(&self, spec: &ServiceSpec) -> Result<(), Failure> {
+        let is_large = spec.hardware.disk_size.is_some_and(|size| size.get() > SMALL_DISK_BYTES_MAX);
+        if is_large && !self.features().has_large_disk() {
+            let what = "this version of the appliance cannot use a disk of more than 2 TiB";
             return Err(Failure::new(exit::FAILURE, what).with_hint(HOW_TO_GET));
         }
         Ok(())

@@ -6,6 +6,7 @@ mod bed;
 mod disk_mode;
 mod faults;
 mod gitea;
+mod large_disk;
 mod moving;
 mod projects;
 mod shares;

@@ -1,9 +1,12 @@
 //! Random read access to a disk and to its partitions.
 
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::partitions::{Partition, read_table};
+use sustain_proto::partitions::{Partition, Scheme, read_table};
 
 use crate::view::{ChunkFault, RegionView};
+
+/// The largest size that an MBR can record.
+const MBR_BYTES_MAX: u64 = u32::MAX as u64 * 512;
 
 /// Random read access to an image.
 pub(crate) trait Bytes {
@@ -76,10 +79,21 @@ impl Bytes for Window<'_> {
 }
 
 /// Lists the partitions with their contents, as far as they are within the disk. A disk without a valid table has none.
+///
+/// If the last partition of an MBR has more room than its entry can record, it gets all of that. The appliance uses that
+/// room, and that of release 0.4.0 recorded its size modulo 2 TiB.
 pub(crate) fn partitions(disk: &dyn Bytes) -> Result<Vec<(Partition, Window<'_>)>, ChunkFault> {
-    let table = read_table(disk.bytes(), &mut |offset, buffer| disk.read(offset, buffer))?;
+    let Some(mut table) = read_table(disk.bytes(), &mut |offset, buffer| disk.read(offset, buffer))? else {
+        return Ok(Vec::new());
+    };
+    if let Some(last) = table.partitions.iter_mut().max_by_key(|partition| partition.offset) {
+        let room_bytes = disk.bytes().saturating_sub(last.offset);
+        if table.scheme == Scheme::Mbr && room_bytes > MBR_BYTES_MAX {
+            last.bytes = room_bytes;
+        }
+    }
     let mut windows = Vec::new();
-    for partition in table.into_iter().flat_map(|table| table.partitions) {
+    for partition in table.partitions {
         let bytes = partition.bytes.min(disk.bytes().saturating_sub(partition.offset));
         let window = Window { disk, offset: partition.offset, bytes };
         windows.push((partition, window));

@@ -31,7 +31,7 @@ use crate::session::Guest;
 const DISK_BYTES: u64 = 16 << 30;
 
 /// The part of the disk that the appliance's two slots take.
-const SYSTEM_BYTES: u64 = 1_537 << 20;
+pub(super) const SYSTEM_BYTES: u64 = 1_537 << 20;
 
 /// How long a new client waits for the service. The usual time suits a failover, but a boot takes longer.
 pub(super) const APPLICATION_HOLD: config::Duration = config::Duration::from_millis(120_000);
@@ -235,6 +235,7 @@ impl NewApplication {
             }
             vm.disk = Some(self.appliance.disk.clone());
         }
+        self.appliance.check_disk(spec)?;
         spec.options.compose = true;
         spec.service.probe = Some(appliance_probe());
         adapt_forwards(spec, &[], &self.project.record.ports);

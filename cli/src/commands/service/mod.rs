@@ -19,6 +19,7 @@ mod forecast;
 mod forward;
 mod host;
 mod hostnames;
+mod large_disk;
 mod ls;
 mod options;
 mod power;

@@ -71,6 +71,18 @@ pub(super) enum PowerCommand {
     ColdBoot(TakeOverCommand),
 }
 
+impl PowerCommand {
+    /// The service that the command boots with the hardware in its settings.
+    const fn booted_service(&self) -> Option<&ServiceName> {
+        match self {
+            Self::Start { service }
+            | Self::Restart(ShutdownCommand { service, .. })
+            | Self::ColdBoot(TakeOverCommand { service, .. }) => Some(service),
+            Self::Stop(_) | Self::TakeOver(_) => None,
+        }
+    }
+}
+
 /// How a guest is powered off.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct ShutdownArgs {
@@ -120,6 +132,9 @@ struct Report<'a> {
 
 pub(super) fn run(command: PowerCommand, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
+    if let Some(service) = command.booted_service() {
+        super::large_disk::check_pending_growth(&client, service, selection, output)?;
+    }
     let (service, action, shutdown) = match command {
         PowerCommand::Start { service } => {
             (service, PowerAction::Start, ShutdownArgs { timeout: None, force: false })

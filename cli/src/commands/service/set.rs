@@ -269,6 +269,24 @@ fn is_pending(client: &Client, name: &ServiceName) -> Result<bool, Failure> {
     Ok(client.status()?.service(name).is_some_and(|service| service.health.needs_restart()))
 }
 
+/// Names the hardware that a restart would change, or nothing if the command needs no restart.
+fn new_hardware(
+    client: &Client,
+    args: &SetArgs,
+    new: &ServiceSpec,
+    old: &ServiceSpec,
+) -> Result<String, Failure> {
+    let hardware = new.hardware_changes(old).join(", ");
+    // The same command may have changed the settings before, and then failed to restart the guest.
+    if hardware.is_empty()
+        && (names_hardware(&args.vm) || names_hardware(&args.spec))
+        && is_pending(client, &args.name)?
+    {
+        return Ok("hardware".to_owned());
+    }
+    Ok(hardware)
+}
+
 /// Restarts the service for its new hardware, and describes the result.
 fn restart(client: &Client, args: &SetArgs, hardware: &str, output: &Output) -> Result<String, Failure> {
     let name = &args.name;
@@ -302,19 +320,17 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     args.apply(&mut call.spec)?;
     super::cpu::follow_accelerator(&mut call.spec, &old);
     super::cpu::resolve(&mut call.spec, &client, output)?;
-    let mut hardware = call.spec.hardware_changes(&old).join(", ");
-    // The same command may have changed the settings before, and then failed to restart the guest.
-    if hardware.is_empty()
-        && (names_hardware(&args.vm) || names_hardware(&args.spec))
-        && is_pending(&client, name)?
-    {
-        "hardware".clone_into(&mut hardware);
-    }
+    let hardware = new_hardware(&client, &args, &call.spec, &old)?;
     let is_unchanged = call.spec == old && definition.conflicts.is_empty();
     let restarts = !hardware.is_empty() && !args.no_restart;
     (call.force, call.dry_run) = (args.force, true);
     call.accept_data_loss = args.accept_data_loss;
     let mut changed = client.post(routes::SET_SERVICE, &call)?;
+    if let Some(size) = call.spec.hardware.disk_size {
+        if call.spec.options.compose && !hardware.is_empty() {
+            super::large_disk::check_growth(&client, name, size.get(), selection, output)?;
+        }
+    }
     let announced = super::forecast::announce(&changed.warnings, output);
     let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());
     if mode.is_some_and(|mode| mode != DurabilityMode::Async) {

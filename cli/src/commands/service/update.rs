@@ -140,9 +140,11 @@ impl<'a> Update<'a> {
         let mut spec = compose::definition(&stager.guest)?.spec;
         let appliance = Appliance::find()?;
         let installed = stager.insist(|| stager.installed())?;
+        super::large_disk::check_data(&args.name, &spec, &installed)?;
         let mut revision = Revision::new();
         if args.appliance {
             appliance.check_network(Network::of(&spec))?;
+            appliance.check_disk(&spec)?;
             revision.set_system(&appliance);
         } else if installed.system != appliance.version {
             stager

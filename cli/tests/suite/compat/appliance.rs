@@ -11,7 +11,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use sustain_node::admin::services::upload;
+use sustain_node::admin::services::{Editable, SetCall, upload};
+use sustain_node::config::Bytes;
 use sustain_testkit::host::{Need, lacks};
 use sustain_testkit::process::output;
 use sustain_testkit::releases::{Release, unpack};
@@ -20,6 +21,7 @@ use super::daemons::TIMEOUT;
 use super::surface::Surface;
 use crate::cluster::Cluster;
 use crate::counter::post;
+use crate::disk_files::shell;
 use crate::support::{Bench, PROGRAM, guest, run_of};
 use crate::upgrade::released_snapctl;
 
@@ -39,15 +41,21 @@ impl Application {
         unpack(&release.record(SOURCES), &bench.path(""));
         let mut build = Command::new(Path::new(REPOSITORY).join("testdata/docker-double/build"));
         output(build.current_dir(bench.path(""))).unwrap();
-        let mut cluster = Cluster::planned_with(program, &std::env::temp_dir(), 2, &[]);
-        (0..2).for_each(|node| cluster.spawn(node));
-        cluster.wait_for_peers(0);
-        let application = Self { cluster, bench };
-        application.create();
+        let application = Self::with_disk(program, bench, 2);
         application
             .cluster
             .wait("the guest agent", || output(&mut application.command("exec app -- true")).ok());
         application.run("exec app -- /data/start");
+        application
+    }
+
+    /// Creates the service from the bench's file `disk`.
+    fn with_disk(program: &Path, bench: Bench, nodes: u8) -> Self {
+        let mut cluster = Cluster::planned_with(program, &std::env::temp_dir(), nodes, &[]);
+        (0..nodes).for_each(|node| cluster.spawn(node));
+        cluster.wait_for_peers(0);
+        let application = Self { cluster, bench };
+        application.create();
         application
     }
 
@@ -204,6 +212,55 @@ fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
             update_without_a_registry(&application);
         }
     }
+}
+
+/// An application whose system partition has the programs that a script puts into `appliance`. None of them runs.
+fn with_system(script: &str) -> Application {
+    let bench = Bench::new();
+    shell(&bench, script);
+    shell(
+        &bench,
+        "truncate -s 4M disk; echo start=1MiB | sfdisk --quiet --no-tell-kernel disk
+         mke2fs -qF -t ext4 -O ^has_journal -d appliance/root -E offset=1048576 disk 3M",
+    );
+    let application = Application::with_disk(PROGRAM.as_ref(), bench, 1);
+    application.cluster.wait("a snapshot", || output(&mut application.command("ls app:/usr")).ok());
+    application
+}
+
+#[test]
+fn guest_is_refused_a_disk_on_which_its_appliance_would_shrink_the_data() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    let set = |application: &Application, size: &str| {
+        let line = format!("service set app --disk-size {size} --no-restart");
+        application.command(&line).output().unwrap().status.code()
+    };
+    let disk_bytes = |application: &Application| {
+        let status = application.cluster.status(0).unwrap();
+        status["services"][0]["next_hardware"]["disk_bytes"].as_u64()
+    };
+    let release = Release::matching(|it| it.commit.starts_with("0209fa56")).remove(0);
+    let released = with_system(&format!("tar -xf '{}'", release.record(SOURCES).display()));
+    assert_eq!(set(&released, "2500G"), Some(2));
+    assert_eq!(disk_bytes(&released), Some(3 << 30));
+    assert_eq!(set(&released, "2T"), Some(0));
+
+    // An earlier client leaves the size pending, and so does a rollback to an earlier appliance.
+    let editable = released.cluster.admin(0, "/v1/services/definition?service=app").unwrap();
+    let Editable { definition, mut spec, .. } = serde_json::from_value(editable).unwrap();
+    spec.hardware.disk_size = Some(Bytes::new(2_500 << 30));
+    let call = serde_json::to_value(SetCall::new(definition.target(), spec)).unwrap();
+    post(&released.cluster, 0, "/v1/services/set", &call, TIMEOUT)(&released.cluster);
+    released.cluster.wait("the pending size", || (disk_bytes(&released) == Some(2_500 << 30)).then_some(()));
+    let restarted = released.command("service restart app --force --yes").output().unwrap();
+    assert_eq!(restarted.status.code(), Some(2));
+    assert_eq!(set(&released, "4T"), Some(0));
+    drop(released);
+
+    let current = with_system(&format!("mkdir appliance; cp -r '{REPOSITORY}/appliance/root' appliance"));
+    assert_eq!(set(&current, "2500G"), Some(0));
 }
 
 /// An entry node resets its connections after two minutes without a primary.

@@ -4,9 +4,11 @@
 first_slot_mib=1
 slot_mib=768
 data_mib=$((first_slot_mib + 2 * slot_mib))
+# The largest partition that an MBR can describe. sfdisk would record a larger one modulo 2 TiB.
+entry_sectors_max=$(((1 << 32) - 1))
 repository=sustain.invalid/image
 # What snapctl may expect of this appliance.
-features='lan exact-files shares'
+features='lan exact-files shares large-disk'
 
 fail() {
     echo "$*" >&2
@@ -33,6 +35,34 @@ spare_slot_mib() {
 
 edit_partitions() {
     sfdisk --quiet --no-reread --no-tell-kernel --wipe never --wipe-partitions never "$@"
+}
+
+# mount_data DISK PARTITION DIRECTORY: extends the data partition to the end of the disk, and mounts it.
+mount_data() {
+    local sectors entry_sectors
+    sectors=$(($(blockdev --getsz "$1") - data_mib * 2048))
+    entry_sectors=$((sectors < entry_sectors_max ? sectors : entry_sectors_max))
+    # The partition has the type "da" until it is formatted, so a damaged file system is never taken for a new one.
+    # It begins small, because sfdisk adds no partition that ends beyond 2 TiB.
+    if [ ! -b "$2" ]; then
+        echo "start=${data_mib}MiB, size=1MiB, type=da" | edit_partitions --append "$1"
+        partx --update --nr 2 "$1"
+    fi
+    if [ "$entry_sectors" -gt "$(blockdev --getsz "$2")" ]; then
+        echo "size=$entry_sectors" | edit_partitions -N 2 "$1"
+    fi
+    # The kernel also gets the part that the table cannot describe.
+    if [ "$sectors" -gt "$(blockdev --getsz "$2")" ]; then
+        resizepart "$1" 2 "$sectors"
+    fi
+    if [ "$(sfdisk --part-type "$1" 2)" = da ]; then
+        mke2fs -q -F -t ext4 -b 4096 -m 1 -L data -E nodiscard,assume_storage_prezeroed=1 "$2"
+        edit_partitions --part-type "$1" 2 83
+    fi
+    e2fsck -p "$2" || [ $? -lt 4 ]
+    mount -t ext4 -o noatime,discard "$2" "$3"
+    # resize2fs cannot shrink a file system that is mounted.
+    resize2fs "$2" >/dev/null 2>&1 || echo "cannot grow the data partition"
 }
 
 # Waits for Docker, and for any other script that changes the application.
