@@ -233,7 +233,8 @@ VM_TESTS := (binary(qemu) - test(/^(kvm|versions)::/) \
 
 .PHONY: setup-disks
 setup-disks: setup
-	dev/scripts/setup-packages strace:strace dmsetup:/sbin/dmsetup btrfs-progs:/sbin/mkfs.btrfs fio:fio
+	dev/scripts/setup-packages strace:strace dmsetup:/sbin/dmsetup btrfs-progs:/sbin/mkfs.btrfs \
+		xfsprogs:/sbin/mkfs.xfs fio:fio
 
 .PHONY: test-sync
 test-sync: setup-disks ## Test synchronous mode with bulk data, sick disks, sick guests, updates and several services
@@ -246,7 +247,7 @@ test-disk: setup-disks ## Test disk mode, and the guest's disk with 200 kills un
 		-E 'binary(disk) + (binary(qemu) & test(/^disk::/)) + (binary(suite) & test(/^disk_mode::/) - test(/::library::/))'
 
 .PHONY: test-library
-test-library: setup-disks ## Fill file systems of 10 GiB with 8 GiB of a guest's data, through kills and a recovery (needs 50 GiB)
+test-library: setup-disks ## Fill file systems with a guest's data, through kills, power cuts and a recovery (needs 50 GiB)
 	$(SLOW) --test suite --no-capture -E 'test(/^disk_mode::library::/) - test(/saved_by_the_release/)'
 
 .PHONY: setup-connections

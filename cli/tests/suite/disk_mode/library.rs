@@ -3,6 +3,8 @@
 
 #![expect(clippy::print_stdout, reason = "the rates and the space are the result of make test-library")]
 
+mod file_systems;
+
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -23,7 +25,7 @@ use super::client::Client;
 use crate::archive::burn_down;
 use crate::cluster::Cluster;
 use crate::counter::{Counter, SERVICE, TIMEOUT};
-use crate::faults::disk::Disk;
+use crate::faults::disk::{Disk, FileSystem};
 use crate::faults::processes::kill_disk_servers;
 use crate::faults::testbed::move_to_disk;
 use crate::layouts::in_namespaces;
@@ -66,11 +68,11 @@ struct Library {
     random: StdRng,
 }
 
-fn mount(cluster: &Cluster, node: u8, bytes: u64) -> Disk {
+fn mount(cluster: &Cluster, node: u8, file_system: FileSystem, bytes: u64) -> Disk {
     let config = cluster.config(node.into());
     move_to_disk(&config, "store");
     move_to_disk(&config, "run");
-    Disk::mount_sized(config.with_file_name("disk"), bytes)
+    Disk::mount_sized(config.with_file_name("disk"), file_system, bytes)
 }
 
 /// Starts a node on which every flush waits for its commit, because a client on the host passes no output gate.
@@ -88,11 +90,17 @@ impl Library {
         if let Some(program) = std::env::var_os("SUSTAIN_BENCH_SNAPCTL") {
             cluster.programs.fill(program.into());
         }
-        Self::start_on(cluster, file_system_bytes, data_bytes)
+        Self::start_on(cluster, FileSystem::Ext4, file_system_bytes, data_bytes)
     }
 
-    fn start_on(mut cluster: Cluster, file_system_bytes: u64, data_bytes: u64) -> Self {
-        let disks: Vec<Disk> = (0..3).map(|node| mount(&cluster, node, file_system_bytes)).collect();
+    fn start_on(
+        mut cluster: Cluster,
+        file_system: FileSystem,
+        file_system_bytes: u64,
+        data_bytes: u64,
+    ) -> Self {
+        let disks: Vec<Disk> =
+            (0..3).map(|node| mount(&cluster, node, file_system, file_system_bytes)).collect();
         (0..).zip(&disks).for_each(|(node, disk)| spawn(&mut cluster, disk, node));
         let size = format!("--disk-size={}M", data_bytes / MIB + 1);
         let counter =
@@ -300,7 +308,7 @@ fn guest_data_fits_into_less_than_twice_its_size() {
 fn guest_saved_by_the_release_keeps_an_evicted_disk_and_completes_its_key_change() {
     in_namespaces(|| {
         let cluster = Cluster::planned_with(&released_snapctl(), &std::env::temp_dir(), 3, &[]);
-        let mut library = Library::start_on(cluster, 960 * MIB, 480 * MIB);
+        let mut library = Library::start_on(cluster, FileSystem::Ext4, 960 * MIB, 480 * MIB);
         library.write_all(Library::files);
         assert!(space(&library.run_directory(0)) < 400 * MIB, "nothing was evicted");
         library.run(&["key", "change", SERVICE]);
@@ -327,7 +335,7 @@ fn guest_library_survives_a_failover_a_new_node_and_the_loss_of_all_nodes() {
         library.run(&["remove", &format!("node-{}", killed + 1), "--yes"]);
         library.step("replacing a node", |library| {
             let node = library.counter.join_node(primary, &[]);
-            library.disks.push(mount(&library.counter, node, library.file_system_bytes));
+            library.disks.push(mount(&library.counter, node, FileSystem::Ext4, library.file_system_bytes));
             spawn(&mut library.counter, &library.disks[usize::from(node)], node);
             library.counter.wait_for_voters(3);
             library.counter.wait_until_safe();

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -14,20 +15,38 @@ use sustain_testkit::process::output;
 
 /// Only the part in use takes space.
 const SIZE_BYTES: u64 = 4 << 30;
-/// The space that `fill` writes to. The rest is removed by shrinking a tmpfs, or by allocating it on ext4.
+/// The space that `fill` writes to. The rest is removed by shrinking a tmpfs, or by allocating it on a device.
 const FILLER_BYTES: u64 = 32 << 20;
 const REFILL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` discards everything that was not synced, and makes all
-/// further access fail.
+/// further access fail. XFS has the same call, and so has btrfs in recent kernels.
 const SHUT_DOWN: &str =
     r#"perl -e 'open(D, "<", shift) && ioctl(D, 0x8004587d, $flags = pack("L", 2)) or die $!' "$0""#;
 
 /// The loop device is released only when the node's last process has gone.
-const MOUNT_AGAIN: &str = r#"
+const UNMOUNT: &str = r#"
     until umount "$0"; do sleep 0.05; done
-    while losetup --associated "$0.img" | grep -q .; do sleep 0.05; done
-    mount -o loop "$0.img" "$0""#;
+    while losetup --associated "$0.img" | grep -q .; do sleep 0.05; done"#;
+const MOUNT: &str = r#"mount -o loop "$0.img" "$0""#;
+
+/// A file system on a loop device.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum FileSystem {
+    Ext4,
+    Xfs,
+    Btrfs,
+}
+
+impl FileSystem {
+    const fn mkfs(self) -> &'static str {
+        match self {
+            Self::Ext4 => "mkfs.ext4 -q -m 0 -E assume_storage_prezeroed=1",
+            Self::Xfs => "mkfs.xfs -q",
+            Self::Btrfs => "mkfs.btrfs -q",
+        }
+    }
+}
 
 /// What is wrong with a file system, besides a lack of space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +60,7 @@ pub(crate) struct Disk {
     /// Keeps the namespace alive until its standard input closes.
     holder: Child,
     directory: PathBuf,
-    is_ext4: bool,
+    has_device: bool,
     pub(crate) condition: Condition,
     filler: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
@@ -58,25 +77,25 @@ impl Disk {
 
     /// An ext4 on a loop device, which can lose power.
     pub(crate) fn mount_ext4(directory: PathBuf) -> Self {
-        Self::mount_sized(directory, 2 * SIZE_BYTES)
+        Self::mount_sized(directory, FileSystem::Ext4, 2 * SIZE_BYTES)
     }
 
-    /// The same with a device of this size.
-    pub(crate) fn mount_sized(directory: PathBuf, bytes: u64) -> Self {
+    /// A file system on a loop device of this size.
+    pub(crate) fn mount_sized(directory: PathBuf, file_system: FileSystem, bytes: u64) -> Self {
+        let mkfs = file_system.mkfs();
         let script = format!(
-            r#"truncate -s {bytes} "$0.img" && mkfs.ext4 -q -m 0 -E assume_storage_prezeroed=1 "$0.img" &&
-               mount -o loop "$0.img" "$0" && chmod 700 "$0" && sync -f "$0""#
+            r#"truncate -s {bytes} "$0.img" && {mkfs} "$0.img" >/dev/null && {MOUNT} && chmod 700 "$0" && sync -f "$0""#
         );
         Self::mount_with(directory, &script, true)
     }
 
-    fn mount_with(directory: PathBuf, mount: &str, is_ext4: bool) -> Self {
+    fn mount_with(directory: PathBuf, mount: &str, has_device: bool) -> Self {
         fs::create_dir(&directory).unwrap();
         let script = format!("{mount} && echo && exec cat");
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "sh", "-c", &script]).arg(&directory);
         let holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut disk = Self { holder, directory, is_ext4, condition: Condition::Healthy, filler: None };
+        let mut disk = Self { holder, directory, has_device, condition: Condition::Healthy, filler: None };
         let ready = disk.holder.stdout.as_mut().unwrap().read_exact(&mut [0]);
         assert!(ready.is_ok(), "cannot mount a file system: fault tests need root");
         disk
@@ -95,7 +114,7 @@ impl Disk {
         let usage = rustix::fs::statvfs(self.outside_path()).unwrap();
         let mut file =
             File::options().create(true).append(true).open(self.outside_path().join("filler")).unwrap();
-        if self.is_ext4 {
+        if self.has_device {
             fallocate(&file, FallocateFlags::empty(), 0, usage.f_bavail * usage.f_frsize - FILLER_BYTES)
                 .unwrap();
         } else {
@@ -121,15 +140,44 @@ impl Disk {
         drop(stop);
         thread.join().unwrap();
         fs::remove_file(self.outside_path().join("filler")).unwrap();
-        if !self.is_ext4 {
+        if !self.has_device {
             self.resize(SIZE_BYTES);
         }
     }
 
-    /// Discards the writes that were not synced. The node must have been killed, and the file system must be ext4.
+    /// Discards the writes that were not synced. The node must have been killed, and the file system must have a device.
     pub(crate) fn cut_power(&self) {
         self.run(SHUT_DOWN);
-        self.run(MOUNT_AGAIN);
+        self.mount_again();
+    }
+
+    fn mount_again(&self) {
+        self.run(UNMOUNT);
+        self.run(MOUNT);
+    }
+
+    /// Flips a bit on the device in the blocks at these offsets of a file, so that btrfs fails to read them. The node
+    /// must have been killed, and must not need the middle of those blocks.
+    pub(crate) fn rot(&self, path: &str, offsets: &[u64]) {
+        const MARK: &[u8] = b"the mark of a rotten block";
+        const MARK_OFFSET: u64 = 3_000;
+        let file = File::options().write(true).open(self.outside_path().join(path)).unwrap();
+        for offset in offsets {
+            file.write_all_at(MARK, offset + MARK_OFFSET).unwrap();
+        }
+        drop(file);
+        self.run(UNMOUNT);
+        let device =
+            File::options().read(true).write(true).open(self.directory.with_extension("img")).unwrap();
+        for at in (MARK_OFFSET..device.metadata().unwrap().len()).step_by(4_096) {
+            let mut found = [0; MARK.len()];
+            device.read_exact_at(&mut found, at).unwrap();
+            if found == MARK {
+                device.write_all_at(&[MARK[0] ^ 1], at).unwrap();
+            }
+        }
+        self.run(MOUNT);
+        assert!(fs::read(self.outside_path().join(path)).is_err(), "{path} is still readable");
     }
 
     /// Makes all access to an ext4 fail, while the node keeps running.
@@ -148,7 +196,7 @@ impl Disk {
     pub(crate) fn repair(&mut self) {
         match std::mem::replace(&mut self.condition, Condition::Healthy) {
             Condition::Healthy => {}
-            Condition::Failed => self.run(MOUNT_AGAIN),
+            Condition::Failed => self.mount_again(),
             Condition::Hung => self.run(r#"fsfreeze --unfreeze "$0""#),
         }
     }
