@@ -115,8 +115,13 @@ impl Disk {
         let mut file =
             File::options().create(true).append(true).open(self.outside_path().join("filler")).unwrap();
         if self.has_device {
-            fallocate(&file, FallocateFlags::empty(), 0, usage.f_bavail * usage.f_frsize - FILLER_BYTES)
-                .unwrap();
+            // btrfs can refuse some of the space that it reports as free.
+            for step in 1..usage.f_bavail * usage.f_frsize / FILLER_BYTES {
+                if fallocate(&file, FallocateFlags::empty(), (step - 1) * FILLER_BYTES, FILLER_BYTES).is_err()
+                {
+                    break;
+                }
+            }
         } else {
             self.resize((usage.f_blocks - usage.f_bfree) * usage.f_frsize + FILLER_BYTES);
         }
@@ -145,7 +150,7 @@ impl Disk {
         }
     }
 
-    /// Discards the writes that were not synced. The node must have been killed, and the file system must have a device.
+    /// Discards the writes that were not synced. The node must have been killed, and the file system needs a device.
     pub(crate) fn cut_power(&self) {
         self.run(SHUT_DOWN);
         self.mount_again();
