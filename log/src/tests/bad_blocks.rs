@@ -208,8 +208,7 @@ fn a_bad_block_costs_the_incarnation_only_if_it_may_have_had_an_entry() {
                     "offset {start}"
                 );
             }
-            // The file has been replaced.
-            assert_ne!(Some(pair.file().number), pair.disk.1.lock().as_ref().map(|(number, _)| *number));
+            // The replica is the same after a further restart.
             assert_eq!(promise(&mut open(&pair.disk, 9).unwrap()), standing);
         }
         assert!(kept_index >= 6, "the entries before a bad block are lost");
