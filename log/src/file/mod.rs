@@ -80,8 +80,8 @@ pub(crate) fn load_tail(tail: Option<UnsavedTail>) -> io::Result<Option<UnsavedT
 impl LogFile {
     /// Opens a replica, whose file is created by its first change.
     ///
-    /// `place` identifies the directory, and must differ for a copy of it. A file that is absent, damaged, partly
-    /// unreadable or copied may lack what the replica has acknowledged, so the replica then takes the new `incarnation`.
+    /// `place` identifies the directory, and must differ for a copy of it. A file that is absent, damaged, unreadable
+    /// or copied may lack what the replica has acknowledged, so the replica then takes the new `incarnation`.
     ///
     /// # Errors
     /// If the file cannot be read for another reason than its own bad blocks.

@@ -80,8 +80,8 @@ impl Bytes for Window<'_> {
 
 /// Lists the partitions with their contents, as far as they are within the disk. A disk without a valid table has none.
 ///
-/// If the last partition of an MBR has more room than its entry can record, it gets all of that. The appliance uses that
-/// room, and that of release 0.4.0 recorded its size modulo 2 TiB.
+/// If the last partition of an MBR has more room than its entry can record, it gets all of that. The appliance uses
+/// that room, and that of release 0.4.0 recorded its size modulo 2 TiB.
 pub(crate) fn partitions(disk: &dyn Bytes) -> Result<Vec<(Partition, Window<'_>)>, ChunkFault> {
     let Some(mut table) = read_table(disk.bytes(), &mut |offset, buffer| disk.read(offset, buffer))? else {
         return Ok(Vec::new());

@@ -60,7 +60,8 @@ pub(super) fn check_growth(
     }
     let what = format!("the appliance of {name} is too old for a disk of more than 2 TiB");
     let hint = format!(
-        "first run {update}; if the guest cannot start or lacks /data, `snapctl service set {name} --disk-size 4T` brings it back"
+        "first run {update}; if the guest cannot start or lacks /data, \
+         `snapctl service set {name} --disk-size 4T` brings it back"
     );
     Err(Failure::new(exit::USAGE, what).with_hint(hint))
 }
