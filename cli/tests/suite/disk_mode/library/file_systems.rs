@@ -39,6 +39,8 @@ fn evict_a_little(library: &mut Library) {
     let left_bytes = space(&run);
     assert!(left_bytes > cached_bytes / 2, "{left_bytes} of {cached_bytes} bytes are left in the cache");
     fs::remove_file(ballast).unwrap();
+    // A power cut would otherwise bring the ballast back.
+    rustix::fs::syncfs(File::open(&home).unwrap()).unwrap();
 }
 
 /// All nodes lose power right after a flush.
