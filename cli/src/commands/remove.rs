@@ -58,9 +58,7 @@ pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> R
     let removed =
         client.post(routes::REMOVE.untyped(), &RemoveCall { node: id, force: args.force, dry_run: false })?;
     output.result(&removed, |removed| format!("removed {}", shown(removed)))?;
-    output.message(
-        "note: if only that node had your archive, run `snapctl archive set` here; `snapctl status` has further steps",
-    );
+    output.message("note: `snapctl status` lists the steps that remain");
     Ok(exit::SUCCESS)
 }
 

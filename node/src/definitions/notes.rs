@@ -1,16 +1,18 @@
-//! Writes and reads the notes about exported recovery files, and about the keys that removed nodes know.
+//! Writes and reads the notes about exported recovery files, about the keys that removed nodes know, and about the
+//! nodes that archive.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use sustain_proto::ServiceName;
+use sustain_proto::{NodeId, ServiceName};
 
 use super::error::DefinitionError;
 use super::limits;
 use super::logic::notes::{
-    self, Cause, Exported, KeysInUse, Note, Removal, Rotation, access_key_id, next_note, rotations,
+    self, Cause, Exported, KeysInUse, Note, Removal, Rotation, access_key_id, archivers, archiving_note,
+    next_note, rotations,
 };
 use super::logic::view::{State, winner};
 use super::registry::{Definitions, Shared};
@@ -48,9 +50,8 @@ impl Shared {
 
     /// Stores a note, unless the registry has it.
     fn add_note(&self, note: &Note) -> Result<(), DefinitionError> {
-        let (Ok(name), Ok(text)) = (ServiceName::new(notes::NAME), serde_json::to_string(note)) else {
-            return Err(DefinitionError::Stopped);
-        };
+        let name = ServiceName::new(notes::NAME).map_err(|_| DefinitionError::Stopped)?;
+        let text = serde_json::to_string(note).map_err(|_| DefinitionError::Stopped)?;
         self.author(&name, |author| author.note(text))
     }
 }
@@ -62,6 +63,34 @@ impl Definitions {
             Some(exported) if self.can_author() => self.0.add_note(&Note::Export(exported)),
             _ => Ok(()),
         }
+    }
+
+    /// Records whether this node archives, unless the notes say so. Blocks.
+    pub(crate) fn record_archiving(&self, is_on: bool) -> Result<(), DefinitionError> {
+        match archiving_note(&self.0.notes(), self.0.node, is_on) {
+            Some(note) if self.can_author() => self.0.add_note(&note),
+            _ => Ok(()),
+        }
+    }
+
+    /// The removed nodes that archived, unless a member does.
+    pub(crate) fn lost_archivers(&self) -> Vec<NodeId> {
+        let removed: Vec<NodeId> = self.removals().iter().map(|removal| removal.node).collect();
+        if removed.is_empty() {
+            return removed;
+        }
+        let all = archivers(&self.0.notes());
+        if all.iter().all(|node| removed.contains(node)) { all } else { Vec::new() }
+    }
+
+    /// Records that the operator has set or ended an archive, so that no removed node counts as archiving. Blocks.
+    pub(crate) fn settle_archiving(&self, is_on: bool) -> Result<(), DefinitionError> {
+        for removal in self.removals() {
+            if let Some(note) = archiving_note(&self.0.notes(), removal.node, false) {
+                self.0.add_note(&note)?;
+            }
+        }
+        self.record_archiving(is_on)
     }
 
     /// Whether any recovery file has been exported, current or not.

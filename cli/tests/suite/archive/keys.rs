@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -170,6 +171,26 @@ fn a_removal_fails_the_check_until_every_key_that_the_node_knew_is_changed() {
     cluster.try_at(0, &["key", "change", "counter"]).unwrap();
     cluster.wait("the new key", || remaining(&cluster, 1).is_empty().then_some(()));
     wait_for_check(&cluster, 0);
+}
+
+#[test]
+fn the_removal_of_the_only_node_that_archives_fails_the_check_until_the_operator_decides() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::start(3, &[]);
+    export(&cluster, &bench.path("recovery"));
+    let folder = bench.path("archive");
+    let set = ["set", folder.to_str().unwrap()];
+    cluster.wait("the archive", || (attempt(&cluster, 2, &["archive", set[0], set[1]]).0 == 0).then_some(()));
+    cluster.try_at(0, &["remove", "node-3", "--yes"]).unwrap();
+    cluster.kill(2);
+    let expect = |node, count| {
+        let has_count = || (problems(&cluster, node, "no node archives").len() == count).then_some(());
+        cluster.wait_up_to(Duration::from_secs(60), "the problem of the archive", has_count);
+    };
+    expect(0, 1);
+    expect(1, 1);
+    archive(&cluster, 1, &["off"]);
+    expect(0, 0);
 }
 
 #[test]

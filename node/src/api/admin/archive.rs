@@ -9,17 +9,34 @@ use super::dispatch::Handlers;
 use super::routes;
 use super::state::AdminState;
 use crate::archive::{self, ArchiveCall, ArchiveOutcome, ArchiveReport, configure, drill};
+use crate::blocking::blocking;
 use crate::failure::Failure;
 use crate::service::DrillOutcome;
 
 pub(super) fn register(handlers: &mut Handlers) {
     handlers.get(routes::ARCHIVE, report);
-    handlers
-        .post(routes::SET_ARCHIVE, |state, settings| configure::replace(state.archiver.clone(), settings));
-    handlers.post(routes::CHANGE_ARCHIVE, |state, call| configure::change(state.archiver.clone(), call));
+    handlers.post(routes::SET_ARCHIVE, |state, settings| async move {
+        configure::replace(state.archiver.clone(), settings).await?;
+        record_archiving(&state).await
+    });
+    handlers.post(routes::CHANGE_ARCHIVE, |state, call| async move {
+        let is_dry_run = call.is_dry_run;
+        let effect = configure::change(state.archiver.clone(), call).await?;
+        if !is_dry_run {
+            record_archiving(&state).await?;
+        }
+        Ok(effect)
+    });
     handlers.post(routes::DRILL_ARCHIVE, |state, call| drill_archive(state, call.service));
     handlers.post(routes::RUN_ARCHIVE, run);
     handlers.post(routes::SET_ARCHIVE_DAMAGE, set_damaged);
+}
+
+/// Tells the cluster whether this node archives, so that the others notice if its removal ends that.
+async fn record_archiving(state: &AdminState) -> Result<(), Failure> {
+    let definitions = state.definitions.clone();
+    let is_on = state.archiver.report().is_some();
+    blocking(move || Ok(definitions.settle_archiving(is_on)?)).await
 }
 
 async fn drill_archive(state: Arc<AdminState>, service: ServiceName) -> Result<DrillOutcome, Failure> {

@@ -1,5 +1,7 @@
 //! The concerns about keys: those that the archive needs and no recovery file has, and those that a removed node knows.
+//! A removed node may also have been the only one that archived.
 
+use sustain_proto::NodeId;
 use sustain_store::error_chain;
 use tokio::time::sleep;
 
@@ -37,8 +39,13 @@ impl From<KeyConcern> for Concern {
 pub(super) async fn record(state: &AdminState) {
     let definitions = state.definitions.clone();
     let config = state.config.clone();
-    if let Err(failure) = blocking(move || Ok(definitions.record_export(&config)?)).await {
-        tracing::warn!("cannot record the export of a recovery file: {}", failure.error);
+    let has_archive = state.archiver.report().is_some();
+    let record = move || {
+        definitions.record_export(&config)?;
+        Ok(definitions.record_archiving(has_archive)?)
+    };
+    if let Err(failure) = blocking(record).await {
+        tracing::warn!("cannot record this node's recovery file and archive: {}", failure.error);
     }
     let mut changes = state.definitions.watch();
     let mut ticks = clock::shared_ticks(SAMPLE_INTERVAL);
@@ -67,6 +74,15 @@ pub(super) async fn record(state: &AdminState) {
 /// Lists the concerns.
 pub(crate) async fn key_concerns(state: &AdminState) -> Vec<KeyConcern> {
     let mut all = Vec::from_iter(of_recovery_file(state).await);
+    for node in state.definitions.lost_archivers() {
+        all.push(KeyConcern {
+            impact: Impact::Fault,
+            public: "No node archives any more.",
+            what: format!("no node archives since the removal of {}", removed_name(state, node)),
+            step: "run `snapctl archive set` on a PC, or `snapctl archive off` to do without an archive"
+                .to_owned(),
+        });
+    }
     for (rotation, cause) in state.definitions.rotations(state.archiver.access_key().as_deref()) {
         all.push(of_rotation(state, &rotation, cause));
     }
@@ -97,6 +113,11 @@ async fn of_recovery_file(state: &AdminState) -> Option<KeyConcern> {
     Some(KeyConcern { impact: Impact::Fault, public, what, step: step.to_owned() })
 }
 
+fn removed_name(state: &AdminState, id: NodeId) -> String {
+    let removed = state.cluster.removed().into_iter().find(|(node, _)| *node == id);
+    removed.and_then(|(_, it)| it.name).unwrap_or_else(|| id.short())
+}
+
 fn of_rotation(state: &AdminState, rotation: &Rotation, cause: Cause) -> KeyConcern {
     let (key, step) = match rotation {
         Rotation::ChangeClusterSecret => (
@@ -123,8 +144,7 @@ fn of_rotation(state: &AdminState, rotation: &Rotation, cause: Cause) -> KeyConc
                 .to_owned(),
         ),
     };
-    let removed = state.cluster.removed().into_iter().find(|(node, _)| *node == cause.removed);
-    let name = removed.and_then(|(_, it)| it.name).unwrap_or_else(|| cause.removed.short());
+    let name = removed_name(state, cause.removed);
     let (impact, doubt) = if cause.is_certain {
         (Impact::Fault, "")
     } else {

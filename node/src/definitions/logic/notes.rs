@@ -1,4 +1,4 @@
-//! Logic: notes record where keys have gone: into a recovery file, or away with a removed node.
+//! Logic: notes record where keys have gone, into a recovery file or away with a removed node, and which nodes archive.
 //!
 //! A note never changes, so the notes of two nodes merge by union. It contains fingerprints, and no secret.
 
@@ -22,6 +22,38 @@ const ACCESS_KEY_CONTEXT: &str = "sustain 2027 access key fingerprint v1";
 pub(crate) enum Note {
     Export(Exported),
     Exposure(Exposure),
+    Archiving(Archiving),
+}
+
+/// Whether a node archives. Its note of the greatest round counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Archiving {
+    node: NodeId,
+    round: u64,
+    is_on: bool,
+}
+
+fn last_archiving(notes: &[Note]) -> BTreeMap<NodeId, Archiving> {
+    let mut all = Vec::new();
+    for note in notes {
+        if let Note::Archiving(archiving) = note {
+            all.push(*archiving);
+        }
+    }
+    all.sort_by_key(|it| (it.round, it.is_on));
+    all.into_iter().map(|it| (it.node, it)).collect()
+}
+
+/// The nodes that archive, or did so until their removal.
+pub(crate) fn archivers(notes: &[Note]) -> Vec<NodeId> {
+    last_archiving(notes).into_values().filter(|it| it.is_on).map(|it| it.node).collect()
+}
+
+/// Returns the note that says whether a node archives, unless the notes say so already.
+pub(crate) fn archiving_note(notes: &[Note], node: NodeId, is_on: bool) -> Option<Note> {
+    let last = last_archiving(notes).remove(&node).unwrap_or(Archiving { node, round: 0, is_on: false });
+    (last.is_on != is_on)
+        .then(|| Note::Archiving(Archiving { node, round: last.round.saturating_add(1), is_on }))
 }
 
 /// The ID of the note with this text.
@@ -55,7 +87,7 @@ impl Exported {
             Note::Export(file) => {
                 file.secrets.is_superset(&self.secrets) && file.services.is_superset(&self.services)
             }
-            Note::Exposure(_) => false,
+            Note::Exposure(_) | Note::Archiving(_) => false,
         })
     }
 }
