@@ -44,7 +44,7 @@ pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
     let mut all = Vec::new();
     for service in node.file_services() {
         let settings = service.resolve();
-        let hidden = service.address_refusal().filter(|_| settings.defaults == Defaults::Current);
+        let hidden = if settings.defaults == Defaults::Current { service.address_refusal() } else { None };
         all.push(Wanted {
             is_first: settings.first_server == node.name,
             refusal: lacks_secret(node, &settings).or(hidden.map(str::to_owned)),

@@ -308,8 +308,10 @@ impl Roster {
     /// Fails if the node is no other member, the ports do not fit a label, or the roster is full.
     pub(crate) fn restrict(&mut self, node: NodeId, ports: Ports) -> Result<(), RosterError> {
         self.check_unrestricted()?;
-        let details = self.members.get(&node).filter(|_| node != self.me());
-        let mut details = details.ok_or(RosterError::NoMember { node })?.clone();
+        if node == self.me() {
+            return Err(RosterError::NoMember { node });
+        }
+        let mut details = self.members.get(&node).ok_or(RosterError::NoMember { node })?.clone();
         if self.restrictions.contains_key(&node) {
             return Ok(());
         }
