@@ -103,8 +103,8 @@ impl Decision {
     }
 
     /// Returns the snapshots with missing packs that are given up: ancestors, and those whose generation `ends`. They
-    /// cannot be rewritten. Pinned ones stay in their generations until their repair, and in format 2 so do heads and
-    /// retained ones.
+    /// cannot be rewritten. Pinned ones and heads that follow the promoted snapshot stay in their generations until
+    /// their repair, and in format 2 so do other heads and retained ones.
     fn sort_damaged(
         &mut self,
         state: &State,
@@ -127,7 +127,8 @@ impl Decision {
             let is_pinned = why.iter().any(|why| matches!(why, Reason::Pinned { .. }));
             let follows = why.contains(&Reason::Newer);
             let may_wait = !has_twin && (is_pinned || !follows);
-            if may_wait && why.iter().any(|why| is_wanted(snapshot, why)) {
+            let has_newest_data = follows && why.contains(&Reason::Head);
+            if has_newest_data || (may_wait && why.iter().any(|why| is_wanted(snapshot, why))) {
                 self.reasons.insert(snapshot.id, why);
                 self.held.extend((!follows).then(|| snapshot.clone()));
             } else if (ends && snapshot.generation() == promoted.generation())

@@ -83,6 +83,8 @@ pub struct PreparedRebase {
     sparing: Sparing,
     /// `None` if no snapshot needs rewriting.
     draft: Option<Draft>,
+    /// The snapshot that must move to the new generation.
+    required: Option<SnapshotId>,
     pin: Pin,
     _gate: Gate,
 }
@@ -179,6 +181,7 @@ pub(crate) fn prepare(
         options,
         sparing,
         draft: None,
+        required: None,
         pin,
         _gate: gate,
     };
@@ -296,8 +299,17 @@ impl PreparedRebase {
         if !is_usable(&state, &promoted) {
             return Err(ReadError::NotFound { selector: promoted.id.to_string() }.into());
         }
+        let required = self.required.and_then(|id| state.snapshots.get(&id));
+        if required.is_some_and(|snapshot| !is_usable(&state, snapshot)) {
+            return Err(RebaseError::Cancelled);
+        }
         let decision = decide(&self.catalog, &state, &promoted, self.goal, &self.options, &self.sparing)?;
         Ok((state, promoted, decision))
+    }
+
+    /// Cancels the commit if this snapshot has a missing pack, and would therefore be left in the old generation.
+    pub const fn require(&mut self, snapshot: Option<SnapshotId>) {
+        self.required = snapshot;
     }
 
     /// Reports what [`commit`](Self::commit) would do if nothing is pushed in between.

@@ -93,3 +93,23 @@ fn a_damaged_pinned_snapshot_waits_on_every_node_and_in_both_formats() {
         }
     }
 }
+
+/// Regression test: a rebase dropped the newest snapshots for one damaged pack, and with them their intact packs.
+#[test]
+fn a_damaged_head_outlasts_the_rebase_of_an_older_snapshot() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [store, peer] = dirs.each_ref().map(|dir| open(dir.path()));
+    let (mut image, _) = generate(&store, 300, None);
+    let promoted = change(&store, &mut image, [0], 1).snapshot;
+    let first = change(&store, &mut image, [1], 2);
+    let head = change(&store, &mut image, [2], 3).snapshot;
+    peer.import(&send(&store, &peer, head)).unwrap();
+    let is_new = |pack: &&sustain_proto::PackRef| !manifest(&store, promoted).packs.contains(pack);
+    let pack = first.packs.iter().find(is_new).unwrap().id;
+    flip(&pack_file(store.path(), pack), 10);
+    assert!(store.set_aside_if_damaged(pack).unwrap());
+    rebase_with(&store, RebaseOptions { promote: Some(promoted), ..RebaseOptions::default() });
+    copy_pack(&peer, &store, pack);
+    image.check_at(&store.open_snapshot(head).unwrap(), "disk", 0..4);
+    verify_good(&store);
+}
