@@ -42,6 +42,21 @@ pub fn check_key(series: &Series<'_>, snapshot: SnapshotId, store: &Store) -> Re
     Err(ArchiveError::Key { service: series.name.service.clone(), snapshot })
 }
 
+/// Downloads and verifies one pack that the store lists and lacks.
+///
+/// # Errors
+/// If the archive is unavailable, its copy is missing or damaged, or the store cannot be written.
+pub fn fetch_pack(series: &Series<'_>, pack: PackId, store: &Store) -> Result<(), ArchiveError> {
+    store_pack(store, pack, &series.get(&Object::Pack(pack))?)
+}
+
+fn store_pack(store: &Store, pack: PackId, contents: &[u8]) -> Result<(), ArchiveError> {
+    let mut receiver = store.receive_pack(pack, contents.len() as u64)?;
+    receiver.write(contents)?;
+    receiver.finish()?;
+    Ok(())
+}
+
 /// The parameters of downloads into a store.
 pub struct Fetch<'a> {
     /// The store.
@@ -85,9 +100,7 @@ impl Fetch<'_> {
                     Some(Ok(contents)) if object.is_intact(&contents) => contents,
                     _ => series.get(&object)?,
                 };
-                let mut receiver = self.store.receive_pack(pack.id, pack.bytes)?;
-                receiver.write(&contents)?;
-                receiver.finish()?;
+                store_pack(self.store, pack.id, &contents)?;
                 if let Some(kept) = kept {
                     // The caller removes what remains in that directory.
                     let _ = fs::remove_file(kept);

@@ -41,7 +41,7 @@ pub mod internal {
     pub use crate::bucket::{Bucket, Options, examine_folder, is_archive_folder};
     pub use crate::condition::Condition;
     pub use crate::error::ArchiveError;
-    pub use crate::fetch::{Fetch, check_key, fetch_definitions};
+    pub use crate::fetch::{Fetch, check_key, fetch_definitions, fetch_pack};
     pub use crate::history::{Histories, History, Namesake};
     pub use crate::layout::{Branch, SeriesName, Summary};
     pub use crate::limits::{FOLDER_SILENCE_MAX, LEASE};

@@ -3,6 +3,7 @@
 pub(crate) mod configure;
 pub(crate) mod drill;
 mod mounts;
+mod repair;
 mod round;
 pub(crate) mod settings;
 

@@ -203,7 +203,8 @@ impl Daemon {
     ) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
         let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id, disk).await?;
-        let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let cancel = CancellationToken::new();
         let config = defaults::recall(config, &store).await;
         let (events, table, names) =
             (Arc::new(EventLog::default()), ServiceTable::default(), Names::default());
@@ -243,14 +244,15 @@ impl Daemon {
             services: table.clone(),
             _run: run,
         };
+        let archiver = node.archiver(&config, &store, &definitions);
         let state = Arc::new(AdminState {
             reloaded: node.config.subscribe(),
             boot_files: BootFiles::new(&config.run),
-            scrub: node.scrub(&config, &store, &events),
+            scrub: node.scrub(&config, &store, &events, archiver.clone()),
             hosting: handler.hosting.clone(),
             gathers: Gathers::default(),
             monitor: Monitor::default(),
-            archiver: node.archiver(&config, &store, &definitions),
+            archiver,
             started: Instant::now(),
             config,
             store,
@@ -362,13 +364,19 @@ impl Daemon {
     }
 
     /// Starts scrubbing and repair.
-    fn scrub(&self, config: &Config, store: &Store, events: &Arc<EventLog>) -> Arc<ScrubWatch> {
+    fn scrub(
+        &self,
+        config: &Config,
+        store: &Store,
+        events: &Arc<EventLog>,
+        archive: Arc<Archiver>,
+    ) -> Arc<ScrubWatch> {
         let (store, watch) = (store.clone(), Arc::<ScrubWatch>::default());
         let runtime = tokio::runtime::Handle::current();
         let repairer = Repairer { store: store.clone(), cluster: self.cluster.clone(), runtime };
         let (events, cancel) = (events.clone(), self.cancel.clone());
         let scrubber =
-            Scrubber { store, repairer, config: config.scrub, events, watch: watch.clone(), cancel };
+            Scrubber { store, repairer, archive, config: config.scrub, events, watch: watch.clone(), cancel };
         scrub::start(scrubber, &self.tasks);
         watch
     }

@@ -57,6 +57,18 @@ fn an_upload_replaces_a_rotten_pack_that_the_node_has() {
 }
 
 #[test]
+fn a_node_without_peers_replaces_a_rotten_pack_with_that_of_its_archive() {
+    let home = keeping("3");
+    let (_, archived) = upload(&home, 1);
+    let name = archived.file_stem().unwrap().to_str().unwrap();
+    let own = files_below(&home.cluster.config(0).with_file_name("store").join("packs"));
+    flip(own.iter().find(|path| path.file_stem().unwrap() == name).unwrap());
+    assert_eq!(attempt(&home.cluster, 0, &["verify"]).0, 13);
+    let is_repaired = || (attempt(&home.cluster, 0, &["verify"]).0 == 0).then_some(());
+    home.cluster.wait_up_to(Duration::from_secs(60), "the repair", is_repaired);
+}
+
+#[test]
 fn a_lost_pack_is_a_problem_and_stops_the_retention_until_its_snapshot_is_given_up() {
     let mut home = keeping("3");
     let (oldest, _) = upload(&home, 1);

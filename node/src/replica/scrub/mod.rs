@@ -1,4 +1,4 @@
-//! Scrubs a node's store in the background, and repairs damaged packs from peers.
+//! Scrubs a node's store in the background, and repairs damaged packs from peers or from the archive.
 //!
 //! ```text
 //! scrub: compares every pack with its id, slowly ──damaged──▶ quarantine ──┐
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sustain_proto::PackId;
 use sustain_proto::human::counted;
+use sustain_proto::{PackId, ServiceName};
 use sustain_store::{BadPack, Depth, Pace, Progress, Store, VerifyError, VerifyOptions, error_chain};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -24,17 +24,25 @@ use super::repair::Repairer;
 use crate::clock::{self, Monotonic};
 use crate::config::ScrubConfig;
 use crate::events::{EventLog, Happening};
+use crate::failure::Failure;
 use crate::limits;
 
 pub use status::ScrubStatus;
 pub(crate) use status::ScrubWatch;
 use timing::{Passes, Retries, rate, wait_ms};
 
+/// Where a pack may still be if no peer supplies it.
+pub(crate) trait PackSource: Send + Sync {
+    /// Puts a pack into this node's store. Blocks.
+    fn fetch(&self, service: &ServiceName, pack: PackId) -> Result<(), Failure>;
+}
+
 /// The resources of the scrub and repair tasks.
 #[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) store: Store,
     pub(crate) repairer: Repairer,
+    pub(crate) archive: Arc<dyn PackSource>,
     pub(crate) config: ScrubConfig,
     pub(crate) events: Arc<EventLog>,
     pub(crate) watch: Arc<ScrubWatch>,
@@ -165,6 +173,12 @@ impl Scrubber {
         // The repair of one pack fetches all that its snapshot lacks.
         let is_bad = || !self.store.has_pack(&pack.id) && self.store.is_listed(&pack.id);
         let outcome = if is_bad() { self.repairer.pack(snapshot, pack.id) } else { Ok(()) };
+        let mut of_archive = String::new();
+        for service in pack.services.iter().take_while(|_| is_bad()) {
+            if let Err(failure) = self.archive.fetch(service, pack.id) {
+                of_archive = format!("; no archive does either: {}", failure.error);
+            }
+        }
         if !is_bad() {
             self.watch.mended.fetch_add(1, Ordering::Relaxed);
             self.events.add(Happening::Mended { service, pack: pack.id, reason: pack.reason });
@@ -175,8 +189,9 @@ impl Scrubber {
             .map_or_else(|| "the replacement was damaged".to_owned(), |error| error_chain(&error));
         let snapshots = counted(pack.snapshots.len() as u64, "snapshot needs", "snapshots need");
         let (short, reason) = (pack.id.short(), pack.reason);
-        let what =
-            format!("pack {short} is damaged ({reason}), {snapshots} it, and no peer supplies it: {cause}");
+        let what = format!(
+            "pack {short} is damaged ({reason}), {snapshots} it, and no peer supplies it: {cause}{of_archive}"
+        );
         Some(Happening::Problem { service, what })
     }
 }
