@@ -113,6 +113,7 @@ pub mod internal {
     pub use crate::format::sealer::{PackSealer, SealedChunk};
     pub use crate::gc::named_pins::RemovedPins;
     use crate::gc::rebase::{Purpose, prepare_for};
+    pub use crate::limits::RESERVE_BYTES_MIN;
     pub use crate::receive::reproduce::Reproduction;
     pub use crate::state::catalog::expected::SnapshotInUse;
     pub use crate::state::packs::logged::LoggedChunks;
@@ -134,6 +135,12 @@ pub mod internal {
         progress: &dyn Progress,
     ) -> Result<PreparedRebase, RebaseError> {
         prepare_for(Purpose::Collection, store.shared_catalog(), service, options, progress)
+    }
+
+    /// The free space that a node keeps for deletions, a rebase and its own records. The call does not use the disk.
+    #[must_use]
+    pub fn reserve_bytes(store: &Store) -> u64 {
+        crate::gc::space::reserve_bytes(store.shared_catalog())
     }
 
     /// Frees the cache that has grown under load, if no snapshot has needed it for a minute.

@@ -294,6 +294,13 @@ pub(crate) const REMOVED_PINS_MAX: usize = NAMED_PINS_MAX;
 /// The maximum size of a pin file. A typical one has 200 bytes.
 pub const PIN_BYTES_MAX: usize = 1_024;
 
+/// A node keeps this fraction of its store's size free, within the two bounds. The index of a terabyte has 1 GiB.
+pub(crate) const RESERVE_DIVISOR: u64 = 16;
+/// The least space that a node keeps free. A log alone may list 32 MiB ahead.
+pub const RESERVE_BYTES_MIN: u64 = 48 << 20;
+/// See [`RESERVE_DIVISOR`].
+pub(crate) const RESERVE_BYTES_MAX: u64 = 2 << 30;
+
 /// The maximum size of a quarantine reason.
 pub const ASIDE_REASON_BYTES_MAX: usize = 1_024;
 

@@ -1,6 +1,5 @@
 //! Disk mode, with a counter that syncs each count to its disk before it answers.
 
-#[expect(dead_code, reason = "the driver's tests use more of it")]
 #[path = "../../../vmdriver/tests/disk/client.rs"]
 mod client;
 mod library;

@@ -169,7 +169,10 @@ fn the_newest_complete_snapshot_is_gathered_and_skipped_ones_are_reported() {
     cluster.wait("the others", || cluster.status(1).filter(reaches));
     let run =
         || snapctl().args(gather).arg("--json").arg("--config").arg(cluster.config(1)).output().unwrap();
-    let output = cluster.wait("the gather", || Some(run()).filter(|_| out.join("ram").exists()));
+    let output = cluster.wait("the gather", || {
+        let output = run();
+        out.join("ram").exists().then_some(output)
+    });
     assert_eq!(output.status.code(), Some(3));
     let gathered: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(gathered["snapshot"], first.as_str());

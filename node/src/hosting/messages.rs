@@ -78,6 +78,9 @@ pub(crate) struct Report {
     pub(crate) is_drained: bool,
     /// The free space for its store or its run directory, if that is nearly used up.
     pub(crate) scarce_disk_bytes: Option<u64>,
+    /// The time until that space is used up at the recent rate, if that is less than a year.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) disk_left_ms: Option<u64>,
     /// Its clock when it answered, in milliseconds since 1970. Earlier releases do not report that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) wall_ms: Option<u64>,
@@ -232,6 +235,7 @@ mod tests {
             needs,
             is_drained: true,
             scarce_disk_bytes: Some(1),
+            disk_left_ms: None,
             wall_ms: None,
         };
         let questions = [

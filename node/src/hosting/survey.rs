@@ -13,7 +13,8 @@ use tokio::time::sleep;
 
 use super::messages::Question;
 use super::{Hosting, Prospect, Tenant};
-use crate::clock::shared_ticks;
+use crate::clock::{Monotonic, shared_ticks};
+use crate::logic::space::Trend;
 
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
@@ -21,6 +22,9 @@ const DISK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A disk is nearly full when less than a tenth of it is free, unless that is more than this.
 const AMPLE_DISK_BYTES: u64 = 50 << 30;
+
+/// A disk that lasts longer than this has no rate worth telling.
+const YEAR_MS: u64 = 365 * 86_400_000;
 
 /// Runs for ever. Its parts are independent, so that a hung disk or peer does not keep the plans old.
 pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
@@ -43,11 +47,18 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
         }
     };
     let disks = async {
+        let clock = Monotonic::start();
+        let mut trend = Trend::default();
         loop {
-            let directories = [hosting.config.store.clone(), hosting.config.run.clone()];
-            let scarce =
-                spawn_blocking(move || directories.iter().filter_map(|it| scarce_bytes(it)).min()).await;
-            hosting.state.lock().own.scarce_disk_bytes = scarce.unwrap_or_default();
+            let store = hosting.config.store.clone();
+            let run = hosting.config.run.clone();
+            let measure = move || {
+                let scarce = [&store, &run].into_iter().filter_map(|it| scarce_bytes(it)).min();
+                (scarce, room_bytes(&store, &run))
+            };
+            let (scarce, room) = spawn_blocking(measure).await.unwrap_or_default();
+            let left_ms = room.and_then(|bytes| trend.measure(clock.now_ms(), bytes));
+            hosting.note_disk(scarce, left_ms);
             sleep(DISK_INTERVAL).await;
         }
     };
@@ -82,6 +93,12 @@ fn scarce_bytes(directory: &Path) -> Option<u64> {
 }
 
 impl Hosting {
+    fn note_disk(&self, scarce_bytes: Option<u64>, left_ms: Option<u64>) {
+        let own = &mut self.state.lock().own;
+        own.scarce_disk_bytes = scarce_bytes;
+        own.disk_left_ms = left_ms.filter(|ms| *ms < YEAR_MS);
+    }
+
     /// Updates the capacity, except during a takeover, whose memory is neither available nor attributed to a VM.
     async fn measure_memory(&self) {
         if self.config.is_witness() || self.state.lock().is_starting() {

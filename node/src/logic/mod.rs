@@ -33,6 +33,7 @@ pub(crate) mod pins;
 mod rate_limit;
 pub(crate) mod revival;
 mod shutdown;
+pub(crate) mod space;
 mod state;
 pub(crate) mod synchronous;
 pub(crate) mod throttle;

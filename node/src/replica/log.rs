@@ -22,7 +22,7 @@ use sustain_proto::wire::{self, SnapshotSummary};
 use sustain_proto::{Held, NodeId, PackId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
-use sustain_store::internal::capabilities;
+use sustain_store::internal::{capabilities, reserve_bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -33,6 +33,9 @@ use crate::ops::logs::{self, DIRECTORY};
 
 /// How long a request for the end of a log waits while that log is being written.
 const END_PATIENCE: Duration = Duration::from_millis(20);
+
+/// A smaller append fits into the slots that a log has listed ahead.
+const BULK_BYTES_MIN: u64 = 256 << 10;
 
 /// Clones share the replicas.
 #[derive(Clone)]
@@ -71,6 +74,13 @@ async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>>
     let mut body = Vec::with_capacity(bytes.min(limits::LOG_BODY_RESERVED_BYTES));
     stream.take(bytes as u64).read_to_end(&mut body).await?;
     Ok(body)
+}
+
+fn payload_bytes(request: &Request) -> usize {
+    match request {
+        Request::Append { entries, .. } => entries.iter().map(|entry| entry.payload().len()).sum(),
+        _ => 0,
+    }
 }
 
 /// A request that waits for the disk, with its share of the memory for such requests.
@@ -113,10 +123,7 @@ async fn read_ahead(
         if !may_lead {
             return Err(io::Error::other("a node without the cluster's secret cannot lead a log"));
         }
-        let bytes = match &request {
-            Request::Append { entries, .. } => entries.iter().map(|entry| entry.payload().len()).sum(),
-            _ => 0,
-        };
+        let bytes = payload_bytes(&request);
         let share = memory.clone().acquire_many_owned(bytes.min(limits::LOG_READ_AHEAD_BYTES) as u32);
         let queued = Queued { request, memory: share.await.map_err(io::Error::other)? };
         queue.send(queued).await.map_err(|_| io::Error::other("the replica has stopped"))?;
@@ -251,6 +258,13 @@ impl LogReplicas {
         Ok(())
     }
 
+    /// Whether a request has bulk data that would take the last of the reserve, which deletions and catalogs need.
+    fn lacks_room_for(&self, request: &Request) -> bool {
+        let bytes = payload_bytes(request) as u64;
+        let is_short = |free_bytes| free_bytes < bytes + reserve_bytes(&self.store) / 8;
+        bytes > BULK_BYTES_MIN && self.disk.free_bytes(self.store.path()).is_some_and(is_short)
+    }
+
     /// Handles a request, unless it would change nothing and `needs_change`.
     fn try_handle(
         &self,
@@ -259,6 +273,9 @@ impl LogReplicas {
         stream: Weak<()>,
         needs_change: bool,
     ) -> io::Result<Option<Reply>> {
+        if self.lacks_room_for(request) {
+            return Ok(Some(Reply::Failed("its disk is full".to_owned())));
+        }
         let slot = self.slot(service)?;
         let mut slot = slot.lock();
         let Replica { file, held, feed } = self.opened(service, &mut slot)?;

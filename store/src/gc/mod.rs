@@ -15,5 +15,5 @@ pub(crate) mod prune;
 pub(crate) mod rebase;
 pub(crate) mod retention;
 pub(crate) mod retire;
-mod space;
+pub(crate) mod space;
 pub(crate) mod sparing;

@@ -6,8 +6,8 @@ use sustain_proto::PackId;
 
 use super::policy::RebasePolicy;
 use crate::limits::{
-    COMPACTION_SPACE_DIVISOR, RETAINED_DIVISOR, SHORT_GROWTH_DIVISOR, SHORT_REBASE_BYTES_MIN,
-    SHORT_SPACE_DIVISOR,
+    COMPACTION_SPACE_DIVISOR, RESERVE_BYTES_MAX, RESERVE_BYTES_MIN, RESERVE_DIVISOR, RETAINED_DIVISOR,
+    SHORT_GROWTH_DIVISOR, SHORT_REBASE_BYTES_MIN, SHORT_SPACE_DIVISOR,
 };
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
@@ -34,6 +34,11 @@ pub(super) fn retained_bytes(catalog: &Catalog, state: &State, promoted: &Snapsh
     let retained = packs_of(catalog, all.iter().map(|snapshot| &**snapshot).filter(is_retained));
     let current = packs_of(catalog, [base, promoted].into_iter());
     retained.iter().filter(|(id, _)| !current.contains_key(id)).map(|(_, bytes)| bytes).sum()
+}
+
+/// The free space that a node keeps for deletions, a rebase and its own records.
+pub(crate) fn reserve_bytes(catalog: &Catalog) -> u64 {
+    (catalog.cached_state().packs.totals().1 / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
 }
 
 const fn is_short(base_bytes: u64, free_bytes: u64) -> bool {

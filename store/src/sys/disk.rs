@@ -158,6 +158,9 @@ pub trait DiskFile: Debug + Send + Sync {
     /// # Errors
     /// Any I/O error.
     fn sync(&self) -> io::Result<()>;
+
+    /// Asks the kernel to drop the file's clean pages, so that later reads come from the device.
+    fn forget_cached(&self) {}
 }
 
 /// The local file system.
@@ -306,6 +309,11 @@ impl DiskFile for RealFile {
 
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn forget_cached(&self) {
+        // The call is advice, which some file systems ignore anyway.
+        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
     }
 }
 

@@ -107,6 +107,7 @@ pub struct Disk {
     is_freeze_unanswered: bool,
     pub(crate) overdue: Overdue,
     receiver: Arc<Receiver>,
+    admission: Option<SharedHold>,
     /// Whether the next freeze begins a stream of writes.
     streams: bool,
     /// The rest of the last frozen layer's stream, if cuts have taken all writes before that.
@@ -217,6 +218,7 @@ impl Disk {
         let source = Arc::new(Newest::new(bytes, source));
         let blocks = Server::start(&dir.join(BLOCK_SOCKET), label, source.clone()).map_err(failed)?;
         let receiver = Arc::new(Receiver::default());
+        let admission = hold.clone();
         let hold =
             hold.map(|hold| serve(dir, label, hold, Arc::clone(&receiver))).transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
@@ -241,6 +243,7 @@ impl Disk {
             is_freeze_unanswered: false,
             overdue: Overdue::default(),
             receiver,
+            admission,
             streams: false,
             last_writes: None,
             has_offered_writes: false,
@@ -414,6 +417,13 @@ impl Disk {
     pub(crate) fn fetch_reads(&mut self) {
         if let Ok(Reply::Reads(reads)) = self.supervisor.request(&Request::TakeReads, CONTROL_TIMEOUT) {
             self.reads = reads;
+        }
+    }
+
+    /// See [`OutputHold::set_pausing`](crate::spec::OutputHold::set_pausing).
+    pub(crate) fn set_pausing(&self, is_pausing: bool) {
+        if let Some(SharedHold(hold)) = &self.admission {
+            hold.set_pausing(is_pausing);
         }
     }
 

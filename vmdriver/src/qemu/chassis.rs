@@ -63,6 +63,12 @@ impl Chassis {
         self.console_region = SmallRegion::restored(region);
     }
 
+    pub(crate) fn set_pausing(&self, is_pausing: bool) {
+        if let Some(disk) = &self.disk {
+            disk.set_pausing(is_pausing);
+        }
+    }
+
     pub(crate) fn carries(&self, file: BootFile) -> bool {
         self.boot_files.as_ref().is_some_and(|files| files.present().contains(&file))
     }

@@ -204,7 +204,9 @@ impl Running {
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
         self.braking.release_reads(chassis.disk.as_ref());
+        chassis.set_pausing(true);
         let taken = self.pause(chassis, description, scope, &mut timings);
+        chassis.set_pausing(false);
         self.braking.suspend_again(&mut self.machine.qmp);
         self.braking.count_pause(timings.pause_ms);
         self.note_paused();

@@ -36,6 +36,9 @@ pub trait OutputHold: Send + Sync + Debug {
         u64::MAX
     }
 
+    /// Is called before and after a pause of the guest, which QEMU completes only after the writes in flight.
+    fn set_pausing(&self, _is_pausing: bool) {}
+
     /// The size into which a QEMU that connects now should divide its disk requests. This method may change in any
     /// release.
     #[doc(hidden)]

@@ -64,6 +64,12 @@ impl SpaceReserve {
         Some(if has_inodes { blocks.saturating_mul(found.f_frsize) } else { 0 })
     }
 
+    /// The present size of the reserve.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        self.file.lock().as_ref().map_or(0, |(_, bytes)| *bytes)
+    }
+
     /// Grows the reserve towards this size, as far as the free space allows. On a file system that cannot allocate
     /// space without data, such as ZFS, one call adds at most 32 MiB.
     pub fn grow(&self, wanted_bytes: u64) {

@@ -4,6 +4,8 @@
 #![expect(clippy::print_stdout, reason = "the rates and the space are the result of make test-library")]
 
 mod file_systems;
+mod household;
+mod space;
 
 use std::fs::{self, File};
 use std::io;
@@ -405,7 +407,7 @@ fn guest_data_that_does_not_fit_is_reported_early_and_loses_nothing() {
             }
             // This is about the rate of a camera's upload over a LAN.
             std::thread::sleep(Duration::from_millis(300));
-            library.write(&mut client, files[number].clone()).is_err()
+            status.contains(space::SHORTAGE) || library.write(&mut client, files[number].clone()).is_err()
         });
         let written = written.expect("the data must not fit");
         println!("the status warned at file {warned_at:?}, and file {written} did not fit");

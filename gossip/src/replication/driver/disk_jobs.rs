@@ -88,6 +88,7 @@ impl EventLoop {
                 self.handle(event);
             }
             JobResult::Recorded(remembered) => self.recorded(remembered),
+            JobResult::NotRecorded(records) => self.not_recorded(records),
             JobResult::Dropped(parts) => parts.iter().for_each(|part| self.disk_queue.done(part)),
             JobResult::Opened(part, opened, answer) => {
                 self.disk_queue.done(&part);

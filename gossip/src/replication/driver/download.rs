@@ -8,13 +8,14 @@ use sustain_proto::{NodeId, PackRef};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
+use super::disk_errors::Written as Kind;
 use super::reproduction::Origin;
 use super::{Input, Replication, wire};
 use crate::limits;
 use crate::net::peer_score::Violation;
 use crate::net::pump;
 use crate::replication::logic::{Event, Pack, Part, Ranges, Request};
-use crate::replication::storage::{PartList, PartReceiver, ReplicaStoreError};
+use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError};
 use crate::transfer::download::{Rejected, write_groups};
 
 /// One request of the replicator to one peer.
@@ -46,9 +47,9 @@ impl From<String> for Failure {
 }
 
 /// Runs a download and reports the result to the replicator.
-pub(super) async fn run(replication: Arc<Replication>, download: Download) {
+pub(super) async fn run(replication: Arc<Replication>, replicas: Arc<ReplicaStore>, download: Download) {
     let (request, to) = (download.request, download.to);
-    let event = match fetch(&replication, download).await {
+    let event = match fetch(&replication, &replicas, download).await {
         Ok(()) => return,
         Err(Failure::Refused(denial)) => wire::denied(to, request, denial),
         Err(Failure::Wrong(violation, what)) => {
@@ -64,7 +65,27 @@ pub(super) async fn run(replication: Arc<Replication>, download: Download) {
     replication.submit(Input::Event(event)).await;
 }
 
-async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(), Failure> {
+/// Fails unless the disk has room for this many bytes. The failure is delayed, because the request is then repeated.
+async fn check_room(
+    replication: &Replication,
+    replicas: &Arc<ReplicaStore>,
+    bytes: u64,
+) -> Result<(), Failure> {
+    let replicas = replicas.clone();
+    let checked = replication.net.tasks.blocking(move || replicas.check_room(bytes)).await;
+    let Err(error) = checked.map_err(|error| error.to_string())? else { return Ok(()) };
+    replication.disk_errors.begin(Kind::Parts, error.to_string());
+    tokio::time::sleep(limits::KEEP_AGAIN).await;
+    Err(Failure::Failed(error.to_string()))
+}
+
+async fn fetch(
+    replication: &Arc<Replication>,
+    replicas: &Arc<ReplicaStore>,
+    download: Download,
+) -> Result<(), Failure> {
+    // A pack that the store has, or that the log has collected, needs no further space.
+    check_room(replication, replicas, 0).await?;
     let is_local = obtain_locally(replication, &download).await;
     let Download { request, to, pack, part, missing, is_stuck, receiver, .. } = download;
     if is_local {
@@ -94,6 +115,7 @@ async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(),
     let mut at = range.0;
     while at < range.1 {
         let wanted = (range.1 - at).min(limits::PACK_BUFFER_BYTES as u64);
+        check_room(replication, replicas, wanted).await?;
         let (received, end) = pump::fill(&mut stream, wanted as usize, replication.net.stall_timeout()).await;
         let is_last = at + wanted == range.1 && end.is_ok();
         let (writer, stops) = (receiver.clone(), (at, bytes));

@@ -283,7 +283,7 @@ impl EventLoop {
                 let download = Download { request, to, pack, part, missing, is_stuck, receiver, origin };
                 let end = CancellationToken::new();
                 self.flights.insert(request, end.clone());
-                let work = download::run(self.replication.clone(), download);
+                let work = download::run(self.replication.clone(), self.replicas.clone(), download);
                 self.replication.net.tasks.spawn(async move {
                     end.run_until_cancelled_owned(work).await;
                 });

@@ -55,7 +55,8 @@ use crate::replication::audit::Audits;
 use crate::replication::logic::codec::Frame;
 use crate::replication::logic::progress::ReplicationProgress;
 use crate::replication::logic::{
-    Branch, Catalog, Claimed, Entry, Event, OverlayCache, Part, Replicator, ReplicatorConfig, SiteCopies,
+    Action, Branch, Catalog, Claimed, Entry, Event, OverlayCache, Part, Replicator, ReplicatorConfig,
+    SiteCopies,
 };
 use crate::replication::storage::{
     PartList, PartReceiver, ReadList, ReplicaStore, ReplicaStoreError, SyncReport,
@@ -125,6 +126,7 @@ enum JobResult {
     Lists(Vec<ReadList>),
     Opened(Part, Opened, oneshot::Sender<Opened>),
     Recorded(persistence::Recorded),
+    NotRecorded(Vec<Action>),
 }
 
 /// The shared state of the replication layer, and the handle to its event loop.

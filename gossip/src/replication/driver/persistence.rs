@@ -4,7 +4,6 @@
 //! queued records are written together, each catalog only in its newest version, so a slow disk builds no backlog.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
 use sustain_store::error_chain;
@@ -101,8 +100,8 @@ impl EventLoop {
         }
     }
 
-    /// Writes records, and retries until that succeeds. Nothing that follows them runs before then, because other
-    /// nodes must not rely on state that a restart would lose.
+    /// Writes records. Nothing that follows them runs before that has succeeded, because other nodes must not rely on
+    /// state that a restart would lose.
     fn record(&mut self, records: Vec<Action>) {
         self.is_recording = true;
         for record in &records {
@@ -114,25 +113,41 @@ impl EventLoop {
             }
         }
         let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
-        let records = Arc::new(records);
         self.replication.net.tasks.spawn(async move {
-            loop {
-                let (replicas, now) = (replicas.clone(), records.clone());
-                match replication.net.tasks.blocking(move || record(&replicas, &now)).await {
-                    Ok(Ok(kept)) => {
-                        replication.disk_errors.end(Written::Records);
-                        return replication.submit(Input::JobFinished(JobResult::Recorded(kept))).await;
-                    }
-                    Err(_) => return,
-                    Ok(Err(error)) => {
-                        let error = error_chain(&error);
-                        tracing::error!(error, "cannot persist the replication state");
-                        replication.disk_errors.begin(Written::Records, error);
-                        tokio::time::sleep(limits::KEEP_AGAIN).await;
-                    }
+            let write = move || (record(&replicas, &records), records);
+            let result = match replication.net.tasks.blocking(write).await {
+                Ok((Ok(kept), _)) => {
+                    replication.disk_errors.end(Written::Records);
+                    JobResult::Recorded(kept)
                 }
-            }
+                Err(_) => return,
+                Ok((Err(error), records)) => {
+                    let error = error_chain(&error);
+                    tracing::error!(error, "cannot persist the replication state");
+                    replication.disk_errors.begin(Written::Records, error);
+                    tokio::time::sleep(limits::KEEP_AGAIN).await;
+                    JobResult::NotRecorded(records)
+                }
+            };
+            replication.submit(Input::JobFinished(result)).await;
         });
+    }
+
+    /// Tries the records again, together with the later ones. The parts that are no longer wanted go first, because
+    /// the records may need their space. Messages and downloads are given up like lost ones: a full queue would keep
+    /// this node from learning what else it may drop.
+    pub(super) fn not_recorded(&mut self, records: Vec<Action>) {
+        self.is_recording = false;
+        let mut events = VecDeque::new();
+        for step in std::mem::replace(&mut self.next, records.into_iter().map(Step::Act).collect()) {
+            match step {
+                Step::Act(action @ Action::Drop { .. }) => self.act_now(action, &mut events),
+                Step::Act(Action::Send { .. }) | Step::Receipt(..) | Step::Open(..) => {}
+                Step::Act(_) => self.next.push_back(step),
+            }
+        }
+        self.advance(&mut events);
+        self.handle_all(events);
     }
 
     /// Tells the replicator which imports have failed, and withdraws the reports that it made without knowing. It

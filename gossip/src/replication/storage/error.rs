@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use sustain_proto::human::Size;
 use sustain_proto::{CodecError, GroupListError, PackId, SnapshotId};
 use sustain_store::{ErrorKind, Fault, FragmentError, ImportError, ReadError, RebaseError};
 
@@ -74,6 +75,12 @@ pub(crate) enum ReplicaStoreError {
     Damaged {
         /// The part.
         part: Part,
+    },
+    /// A download would use the space that the node keeps free.
+    #[error("its disk is full, with {} left as a reserve", Size(*free_bytes))]
+    NoRoom {
+        /// The free space.
+        free_bytes: u64,
     },
     /// Too many parts are being received.
     #[error("{count} parts are already being received")]

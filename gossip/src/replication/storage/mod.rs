@@ -29,6 +29,7 @@ mod purge;
 mod read;
 mod records;
 mod removal;
+mod room;
 mod sync;
 #[cfg(test)]
 mod tests;

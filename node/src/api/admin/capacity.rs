@@ -54,8 +54,11 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
             all.push((what, "After `snapctl undrain NODE`, it can run services again.".to_owned()));
         }
         if let Some(bytes) = report.scarce_disk_bytes {
-            let what =
+            let mut what =
                 format!("The disk of {} is nearly full, with {} left.", state.name_of(node), Size(bytes));
+            if let Some(ms) = report.disk_left_ms {
+                what += &format!(" That lasts for about {} at the recent rate.", duration(ms));
+            }
             all.push((what, "Free space, or keep fewer snapshots and run `snapctl gc SERVICE`.".to_owned()));
         }
     }

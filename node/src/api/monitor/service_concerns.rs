@@ -76,8 +76,17 @@ fn lifeless(vitals: &Sample, life: Life) -> Option<Concern> {
 }
 
 /// What does not work in a guest that is powered on.
-pub(super) fn application(vitals: &Sample, Primary { name, conditions, life, .. }: &Primary) -> Vec<Concern> {
+pub(super) fn application(vitals: &Sample, primary: &Primary) -> Vec<Concern> {
+    let Primary { name, conditions, life, lacks_space, .. } = primary;
     let mut all = Vec::from_iter(lifeless(vitals, *life));
+    if *lacks_space {
+        let what = "The guest can hardly write, because the nodes have too little space to save more.";
+        let next = "Free space on the nodes, or delete data in the guest. Retained snapshots keep deleted data, \
+                    unless `snapctl service set` lowers `--keep-hourly` and `--keep-daily`. Then:";
+        all.push(
+            Concern::new(Impact::Impairment, what, next).command(format!("snapctl gc {}", vitals.service)),
+        );
+    }
     if conditions.has(Symptom::Probe) {
         let what = format!("It fails its probe on {name}, but it still answers, or it has a new probe.");
         all.push(Concern::see_status(Impact::Impairment, what));

@@ -30,6 +30,7 @@ fn primary(node: u8, conditions: &[impl Into<PulseBits> + Copy]) -> Option<Prima
         conditions,
         is_committed: true,
         life: Life::Up,
+        lacks_space: false,
     })
 }
 

@@ -1,15 +1,17 @@
-//! What a guest's flushes, writes and output wait for while its checkpoints are cuts of its disk.
+//! What a guest's flushes, writes and output wait for while its checkpoints are cuts of its disk. In every mode, its
+//! writes also wait for free space.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
 
 use super::cutter::Cutter;
 use crate::clock::boot_ms;
 use crate::limits::WRITE_GRANT_BYTES_MIN;
 use crate::logic::lease::Lease;
+use crate::logic::space::{Level, Room};
 use crate::logic::throttle::{Allowance, Writes};
 
 /// A flush waits for its commit if the last commit has taken at most this long, and then for twice as long.
@@ -44,6 +46,13 @@ struct State {
     waiting_count: usize,
     /// Set while cuts are taken from the stream of writes, and not by the VM's thread.
     cutter: Option<Weak<Cutter>>,
+    room: Room,
+    /// The guest is being paused, so its writes in flight must not wait for room.
+    is_pausing: bool,
+    /// All data that have been admitted so far.
+    admitted_bytes: u64,
+    /// The space of the fullest peer that a commit needs.
+    majority_level: Option<Level>,
 }
 
 impl State {
@@ -123,6 +132,7 @@ impl DiskHold {
         state.lease = Lease::default();
         state.are_commits_quick = false;
         state.allowance = None;
+        state.room = Room::default();
         state.cutter = None;
         self.admitted.notify_all();
     }
@@ -197,10 +207,52 @@ impl DiskHold {
         }
     }
 
+    pub(crate) fn room(&self) -> Room {
+        self.state.lock().room
+    }
+
+    pub(crate) fn set_room(&self, room: Room) {
+        if std::mem::replace(&mut self.state.lock().room, room).is_short() {
+            self.admitted.notify_all();
+        }
+    }
+
+    pub(crate) fn set_pausing(&self, is_pausing: bool) {
+        self.state.lock().is_pausing = is_pausing;
+        self.admitted.notify_all();
+    }
+
+    pub(crate) fn admitted_bytes(&self) -> u64 {
+        self.state.lock().admitted_bytes
+    }
+
+    pub(crate) fn majority_level(&self) -> Option<Level> {
+        self.state.lock().majority_level
+    }
+
+    pub(crate) fn set_majority_level(&self, level: Option<Level>) {
+        self.state.lock().majority_level = level;
+    }
+
+    /// Waits until there is room for data, and returns the most bytes that may be granted.
+    fn await_room(&self, state: &mut MutexGuard<'_, State>, began: Instant) -> u64 {
+        while !state.is_pausing {
+            match state.room {
+                Room::Bytes(_) => break,
+                Room::Scarce if began.elapsed() >= WRITE_PATIENCE => return WRITE_GRANT_BYTES_MIN,
+                Room::Scarce => _ = self.admitted.wait_until(state, began + WRITE_PATIENCE),
+                Room::Exhausted => self.admitted.wait(state),
+            }
+        }
+        u64::MAX
+    }
+
     /// Waits until the guest may change more of its disk, and returns the number of bytes.
     pub(crate) fn admit(&self, change: DiskChange) -> u64 {
         let began = Instant::now();
         let mut state = self.state.lock();
+        let is_data = change == DiskChange::Data;
+        let bytes_max = if is_data { self.await_room(&mut state, began) } else { u64::MAX };
         state.waiting_count += 1;
         let bytes = loop {
             let Some(allowance) = state.allowance else { break FREE_GRANT_BYTES };
@@ -211,7 +263,12 @@ impl DiskHold {
             }
             self.admitted.wait_until(&mut state, began + wait);
         };
+        let bytes = bytes.min(bytes_max);
         state.waiting_count -= 1;
+        if is_data {
+            state.room = state.room.less(bytes);
+            state.admitted_bytes += bytes;
+        }
         state.writes.add(change, bytes);
         bytes
     }

@@ -477,6 +477,7 @@ impl Driver {
         let is_served = self.admission.is_open()
             && !self.handover.is_active()
             && !self.local.is_stalled
+            && !self.cx.log.disk.room().is_short()
             && !self.machine.is_switching();
         if is_served {
             prober.tick(&self.cx, &self.machine, self.local.ports.as_ref(), &self.routing.target.borrow());

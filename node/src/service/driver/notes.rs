@@ -8,7 +8,7 @@ use crate::config::DurabilityMode;
 use crate::logic::branches::PeerAnswer;
 use crate::logic::{Input, Presence};
 use crate::service::jobs::host::printable;
-use crate::service::types::{Addendum, Flag, Notes, UnreadableLog};
+use crate::service::types::{Addendum, Flag, Notes, Symptom, UnreadableLog};
 
 impl Driver {
     pub(super) fn notes(&self) -> Notes {
@@ -16,11 +16,13 @@ impl Driver {
             proof: self.host.proof(),
             missed_term: self.machine.presence().missed,
             followed_term: self.machine.presence().followed,
+            space: self.host.level(),
             guarantee: self.own_guarantee(),
             life: self.local.life(self.cx.now_ms()),
             since_seq: self.local.since_seq,
             unsynced_seq: self.vm.signals().unsynced_seq(),
             log_index: self.cx.log.last_index(),
+            lacks_space: self.cx.problems.has(Symptom::Space),
         }
     }
 

@@ -84,6 +84,7 @@ impl Driver {
             && self.machine.is_logging()
             && self.cx.log.backlog().is_some()
             && self.cx.log.read(|leader| leader.committed() > 0) == Some(true)
+            && self.host.has_roomy_successor(&self.cx, &self.machine)
             && can_continue_elsewhere(self.cx.now_ms(), &self.machine)
     }
 

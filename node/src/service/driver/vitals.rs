@@ -228,6 +228,7 @@ impl Driver {
             power: self.power().unwrap_or(PowerState::Running),
             conditions: PulseBits(self.current_pulse(term).conditions),
             is_committed: notes.as_ref().is_some_and(|notes| notes.guarantee.has_log()),
+            lacks_space: notes.as_ref().is_some_and(|notes| notes.lacks_space),
             life: notes.as_ref().map_or(Life::Booting, |notes| notes.life),
         });
         let is_served = primary.as_ref().is_some_and(|primary| primary.is_established);

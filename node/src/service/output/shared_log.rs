@@ -268,6 +268,10 @@ impl OutputHold for SharedLog {
         bytes
     }
 
+    fn set_pausing(&self, is_pausing: bool) {
+        self.disk.set_pausing(is_pausing);
+    }
+
     fn request_bytes_max(&self) -> u64 {
         if self.durability().saves_memory() { u64::MAX } else { WRITE_GRANT_BYTES_MIN }
     }

@@ -6,6 +6,7 @@ use sustain_log::Position;
 use sustain_proto::Term;
 
 use crate::config::DurabilityMode;
+use crate::logic::space::Level;
 use crate::service::status::RestoreProof;
 
 /// Whether a guest that is powered on has come up.
@@ -31,6 +32,9 @@ pub(crate) struct Notes {
     /// The last term that the node has followed since its start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) followed_term: Option<Term>,
+    /// The space of the node's store, including what the node has reserved for the service's last snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) space: Option<Level>,
     /// The mode whose promise the primary's committed state keeps now. This and the further fields are the primary's.
     pub(crate) guarantee: DurabilityMode,
     pub(crate) life: Life,
@@ -41,6 +45,9 @@ pub(crate) struct Notes {
     pub(crate) unsynced_seq: Option<u64>,
     /// The greatest index that the primary has used in a log.
     pub(crate) log_index: u64,
+    /// Whether the guest's writes have been limited for a while, because there is too little space to save them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_space: bool,
 }
 
 impl Notes {
@@ -107,11 +114,13 @@ mod tests {
                 proof: None,
                 missed_term: None,
                 followed_term: None,
+                space: None,
                 guarantee: DurabilityMode::Sync,
                 life: Life::Silent,
                 since_seq: 41,
                 unsynced_seq: Some(42),
                 log_index: 300,
+                lacks_space: false,
             },
         ];
         crate::frozen::assert_values("notes", &notes, Notes::encode, Notes::decode);

@@ -52,6 +52,8 @@ pub(crate) enum Symptom {
     Rebase,
     /// No snapshot can be taken.
     Snapshot,
+    /// The guest's writes are limited, because there is too little space to save them.
+    Space,
     /// Output waits for a commit.
     Output,
     /// The service could not be started here.

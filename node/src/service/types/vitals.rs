@@ -52,6 +52,8 @@ pub(crate) struct Primary {
     /// Whether it leads a log of which a majority has the first restore point.
     pub(crate) is_committed: bool,
     pub(crate) life: Life,
+    /// Whether its guest's writes are limited for lack of space.
+    pub(crate) lacks_space: bool,
 }
 
 /// A change of the primary's run.

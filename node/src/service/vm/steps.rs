@@ -36,6 +36,7 @@ impl Worker {
         }
         if matches!(step, Step::RequestShutdown | Step::PowerOff) {
             running.forget_recall();
+            running.admit_shutdown();
         }
         let outcome = match step {
             Step::RequestShutdown => self.request_shutdown(),

@@ -655,6 +655,7 @@ impl Worker {
         running.collect_if_due(&mut reports);
         running.step_key_if_due(&mut reports);
         running.evict_if_due();
+        running.limit_writes();
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);
         }

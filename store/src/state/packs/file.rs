@@ -58,6 +58,10 @@ impl PackFile {
         self.file.read_at(offset, buf).map_err(|error| Fault::reading(&self.path, error))
     }
 
+    pub(crate) fn forget_cached(&self) {
+        self.file.forget_cached();
+    }
+
     /// Reads the entire pack and verifies it against its id. `done` is called with the size of each piece and can
     /// abort by failing.
     pub(crate) fn check_hash<E: From<Fault>>(

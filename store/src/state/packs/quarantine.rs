@@ -22,10 +22,13 @@ use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
-/// Hashes a pack file and returns a description of the damage, if there is any.
+/// Hashes a pack file as the device has it, and returns a description of the damage, if there is any.
 pub(crate) fn damage(pack_store: &PackStore, id: &PackId) -> Result<Option<String>, Fault> {
     let mut scratch = Vec::with_capacity(limits::PACK_BUFFER_BYTES);
-    let read = pack_store.open(id).and_then(|file| file.check_hash(*id, &mut scratch, |_| Ok(())));
+    let read = pack_store.open(id).and_then(|file| {
+        file.forget_cached();
+        file.check_hash(*id, &mut scratch, |_| Ok(()))
+    });
     match read {
         Ok(()) => Ok(None),
         Err(Fault::Damaged { reason, .. }) => Ok(Some(reason)),

@@ -22,6 +22,7 @@ use super::Context;
 use crate::config::comparison::{Definition, difference};
 use crate::logic::cpu::CpuHealth;
 use crate::logic::disk_health::{DiskFault, DiskHealth};
+use crate::logic::space::{Level, of_majority};
 use crate::logic::{Machine, Role};
 use crate::service::command::Command;
 use crate::service::status::{RestoreProof, Standby};
@@ -38,10 +39,16 @@ const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
 /// Within these bounds the reserve is this many times the largest snapshot taken here.
 const RESERVE_SNAPSHOTS: u64 = 2;
 
+/// How long a guest's writes are limited for lack of space before that is a problem, and before the service moves.
+/// Shorter limits end with the next snapshot and its eviction.
+const SHORTAGE_SHOWN_MS: u64 = 10_000;
+const SHORTAGE_LEFT_MS: u64 = 30_000;
+
 /// The primary's problems that every node shows.
-const SHARED: [Symptom; 8] = [
+const SHARED: [Symptom; 9] = [
     Symptom::LanLink,
     Symptom::Power,
+    Symptom::Space,
     Symptom::Snapshot,
     Symptom::Rebase,
     Symptom::Merge,
@@ -78,6 +85,8 @@ pub(crate) struct Host {
     largest_snapshot_bytes: u64,
     /// The last snapshot failed for lack of space.
     pub(crate) is_out_of_space: bool,
+    /// Since when the guest's writes have been limited for lack of space.
+    short_since_ms: Option<u64>,
     /// No other evacuation starts before then.
     evacuated_until_ms: u64,
     /// A guest whose LAN link is down is not moved before then.
@@ -133,6 +142,7 @@ impl Host {
             failure: None,
             largest_snapshot_bytes: 0,
             is_out_of_space: false,
+            short_since_ms: None,
             evacuated_until_ms: 0,
             lan_grace_ends_ms: 0,
         })
@@ -270,7 +280,9 @@ impl Host {
         let replica = findings.replica_error.as_ref().map(|why| format!("it cannot store snapshots: {why}"));
         let disk = self.disk_fault.as_ref().map(DiskFault::to_string);
         let driver = findings.lan_error.clone().or_else(|| findings.driver_error.clone());
-        self.difference.clone().or(driver).or(replica).or(disk)
+        let is_short = self.needs_proof && findings.level.is_some_and(|level| level.spare_bytes() == 0);
+        let space = is_short.then(|| "its disk has too little space for the guest's writes".to_owned());
+        self.difference.clone().or(driver).or(replica).or(disk).or(space)
     }
 
     /// The memory that the VM needs on this host, or 0 if the driver does not know.
@@ -290,6 +302,44 @@ impl Host {
 
     pub(crate) fn is_disk_full(&self) -> bool {
         self.is_out_of_space || self.findings.borrow().disk_shortage.is_some()
+    }
+
+    pub(crate) fn level(&self) -> Option<Level> {
+        self.findings.borrow().level
+    }
+
+    /// Whether the guest's writes have been limited for lack of space for this long.
+    fn is_short_for(&self, now_ms: u64, span_ms: u64) -> bool {
+        self.short_since_ms.is_some_and(|since_ms| now_ms >= since_ms + span_ms)
+    }
+
+    /// Whether a ready standby has room that this node lacks. A node of release 0.4.0 does not tell its space.
+    pub(crate) fn has_roomy_successor(&self, cx: &Context, machine: &Machine) -> bool {
+        let own = match self.level() {
+            Some(own) if !self.is_out_of_space => own,
+            // A quota or a limit of the file system is not in its numbers.
+            _ => Level { free_bytes: 0, reserve_bytes: 0 },
+        };
+        machine.views(cx.now_ms()).any(|(peer, view)| {
+            let theirs = cx.notes.get(&peer).and_then(|notes| notes.space);
+            view.readiness.obstacle.is_none() && theirs.is_none_or(|theirs| theirs.is_better_than(own))
+        })
+    }
+
+    /// Tells the guest's disk how much space the peers have, and reports a lasting limit of its writes.
+    fn follow_space(&mut self, cx: &mut Context, machine: &Machine) {
+        let now_ms = cx.now_ms();
+        let reachable = cx.peers.iter().filter(|peer| machine.reaches(peer));
+        let levels = reachable.map(|peer| cx.notes.get(peer)?.space).collect();
+        let level = if machine.is_logging() { of_majority(levels, cx.peers.len()) } else { None };
+        cx.log.disk.set_majority_level(level);
+        if machine.role() == Role::Server && cx.log.disk.room().is_short() {
+            self.short_since_ms.get_or_insert(now_ms);
+        } else {
+            self.short_since_ms = None;
+        }
+        let what = "the guest can hardly write, because there is too little space to save more";
+        cx.track(Symptom::Space, self.is_short_for(now_ms, SHORTAGE_SHOWN_MS).then(|| what.to_owned()));
     }
 
     /// This node's readiness, as reported to peers.
@@ -359,6 +409,7 @@ impl Host {
         if self.disk_fault.is_none() {
             self.disk_loss = None;
         }
+        self.follow_space(cx, machine);
         let (now_ms, own) = (cx.now_ms(), cx.cluster.node_id());
         self.cpu.note_idle_time(now_ms, idle_ms().unwrap_or(0));
         // A full disk explains the failure, and disqualifies the node only for as long as it lasts.
@@ -396,14 +447,16 @@ impl Host {
         cx.track(Symptom::Standby, (!unready.is_empty()).then(|| unready.join("; ")));
     }
 
-    /// Keeps the reserve while the VM runs. When the disk fills, releases the reserve for a last snapshot and returns
-    /// true: the driver must then hand the service over.
+    /// Keeps the reserve while the VM runs. When the disk fills and a standby has room, releases the reserve for a last
+    /// snapshot and returns true: the driver must then hand the service over.
     pub(crate) fn manage_reserve(&mut self, cx: &Context, machine: &Machine, is_handing_over: bool) -> bool {
         let now_ms = cx.now_ms();
         let is_serving = machine.role() == Role::Server && !is_handing_over && !machine.is_switching();
-        let has_successor = || machine.views(now_ms).any(|(_, view)| view.readiness.obstacle.is_none());
-        let evacuates =
-            is_serving && self.is_disk_full() && now_ms >= self.evacuated_until_ms && has_successor();
+        let is_full = self.is_disk_full() || self.is_short_for(now_ms, SHORTAGE_LEFT_MS);
+        let evacuates = is_serving
+            && is_full
+            && now_ms >= self.evacuated_until_ms
+            && self.has_roomy_successor(cx, machine);
         if evacuates {
             self.evacuated_until_ms = now_ms + 2 * cx.timing.penalty_ms;
             if self.disqualification().is_none() {

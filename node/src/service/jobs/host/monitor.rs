@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::human::Size;
 use sustain_store::error_chain;
+use sustain_store::internal::{RESERVE_BYTES_MIN, reserve_bytes};
 use sustain_vmdriver::internal::check_lan_interface;
 use sustain_vmdriver::{Accel, CheckError, CheckReport, ErrorKind, MachineSpec, SpaceReserve, VmDriver};
 use tokio::sync::watch;
 
 use super::reserve::ReserveDisk;
+use crate::logic::space::Level;
 use crate::service::types::VmSettings;
 use crate::service::vm::HotLink;
 
@@ -46,6 +48,8 @@ pub(super) struct Orders {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Findings {
     pub(super) disk_shortage: Option<String>,
+    /// The space of the store as it would be without the reserves for a last snapshot.
+    pub(super) level: Option<Level>,
     pub(super) replica_error: Option<String>,
     pub(super) driver_error: Option<String>,
     pub(super) lan_error: Option<String>,
@@ -80,6 +84,15 @@ impl Directories {
                 (reserve.folder().display(), Size(free_bytes), Size(needed_bytes));
             Some(format!("too little disk space: {directory} has {free} free, and needs {needed}"))
         })
+    }
+
+    /// The space of the store's file system, or that of `run` if it has less. Blocks.
+    fn level(&self, reserve_bytes: u64) -> Option<Level> {
+        let level = |of: &SpaceReserve, reserve_bytes| {
+            Some(Level { free_bytes: of.free_bytes()? + self.store.held_bytes(), reserve_bytes })
+        };
+        let levels = [level(&self.store, reserve_bytes), level(&self.run, RESERVE_BYTES_MIN)];
+        levels.into_iter().flatten().min_by_key(|level| level.spare_bytes())
     }
 }
 
@@ -157,10 +170,15 @@ pub(super) async fn monitor_host(
             (settings, driver_due) = (latest.borrow_and_update().clone(), Instant::now());
         }
         let current = *orders.borrow_and_update();
-        let checked = tokio::task::spawn_blocking(move || (directories.check(current), directories));
-        let Ok((shortage, same)) = checked.await else { return };
+        let store = settings.store.clone();
+        let check =
+            move || (directories.check(current), directories.level(reserve_bytes(&store)), directories);
+        let Ok((shortage, level, same)) = tokio::task::spawn_blocking(check).await else { return };
         directories = same;
-        findings.send_modify(|found| found.disk_shortage = shortage);
+        findings.send_modify(|found| {
+            found.disk_shortage = shortage;
+            found.level = level;
+        });
         if Instant::now() >= replica_due {
             let error = settings.cluster.trouble();
             findings.send_modify(|found| found.replica_error = error);

@@ -135,4 +135,8 @@ impl DiskFile for ReserveFile {
         self.disk.syncs.fetch_add(1, Ordering::Relaxed);
         self.file.sync()
     }
+
+    fn forget_cached(&self) {
+        self.file.forget_cached();
+    }
 }

@@ -44,6 +44,10 @@ impl Collecting {
         Self { request: None, due_ms: AGED_GENERATION_MS, has_trims: false }
     }
 
+    pub(super) const fn is_requested(&self) -> bool {
+        self.request.is_some()
+    }
+
     /// Records the start of a rebase, which makes the next periodic attempt unnecessary.
     pub(super) const fn rebase_begun(&mut self, now_ms: u64) {
         if self.request.is_none() {

@@ -34,6 +34,10 @@ impl Evicting {
     pub(in crate::service::vm) fn new(repairer: Repairer, directory: PathBuf) -> Self {
         Self { repairer, directory, due_ms: 0, evictor: Evictor::default(), stored: None }
     }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
 }
 
 /// The space of a directory's file system, if that reports any.
@@ -71,10 +75,10 @@ impl Running {
         let Some(bytes) = evicting.evictor.bytes_to_evict(now_ms, space, self.vm.cached_disk_bytes()) else {
             return Ok(());
         };
-        let store = &self.settings.store;
-        if !store.packs_absent(parent, 1)?.is_empty() {
+        if !self.settings.store.packs_absent(parent, 1)?.is_empty() || !self.is_trusted(parent)? {
             return Ok(());
         }
+        let store = &self.settings.store;
         if evicting.stored.as_ref().is_none_or(|(snapshot, _)| *snapshot != parent) {
             let base = store.manifest(parent)?.0.base();
             let backing = self

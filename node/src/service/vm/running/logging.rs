@@ -222,6 +222,7 @@ impl Running {
     /// Throttles the guest, and returns whether its output or the volume of its changes calls for a checkpoint now.
     fn is_checkpoint_due(&mut self) -> bool {
         self.choose_cutter();
+        self.limit_writes();
         let has_rested = self.logging.pace.due(false) <= self.logging.created.elapsed();
         self.regulate() && has_rested || self.checkpoint_due_in().is_zero()
     }

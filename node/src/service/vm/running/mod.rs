@@ -6,6 +6,8 @@ mod evicting;
 mod key_steps;
 mod leaving;
 mod logging;
+mod read_back;
+mod space;
 mod streaming;
 mod throttling;
 
@@ -30,6 +32,8 @@ pub(super) use self::evicting::Evicting;
 use self::evicting::space_of;
 use self::leaving::Leaving;
 use self::logging::Logging;
+use self::read_back::ReadBack;
+use self::space::Writing;
 use self::throttling::BootHold;
 use super::backfill::Remainder;
 use super::cancel::Cancel;
@@ -132,6 +136,8 @@ enum Phase {
 /// A VM and the lineage of its next snapshot.
 pub(super) struct Running {
     settings: SnapshotSettings,
+    /// Precedes `vm`, so that it is dropped first.
+    writing: Writing,
     vm: Box<dyn Vm>,
     /// Follows `vm`, which must be dropped first.
     trial: Option<TrialHold>,
@@ -174,6 +180,7 @@ pub(super) struct Running {
     leaving: Leaving,
     is_appliance: bool,
     write_back: WriteBack,
+    read_back: ReadBack,
 }
 
 /// Whether the guest is stalled, and the value last reported.
@@ -202,6 +209,7 @@ impl Running {
         if is_off {
             pacer.force(0);
         }
+        let writing = Writing::new(settings.signals.log.clone());
         let mut running = Self {
             vm,
             trial: None,
@@ -236,6 +244,8 @@ impl Running {
             leaving: Leaving::No,
             is_appliance: false,
             write_back: WriteBack::USUAL,
+            writing,
+            read_back: ReadBack::default(),
         };
         if parent.is_none() {
             running.begin_boot();
@@ -320,6 +330,7 @@ impl Running {
     pub(super) fn powered_on(&mut self, awaits_probe: bool, pace: PaceSettings) {
         (self.activity, self.settings.awaits_probe) = (Activity::On, awaits_probe);
         self.pacer.restart(self.clock.now_ms(), pace);
+        self.writing.booted();
         self.begin_coverage(Start::Booted);
         self.begin_boot();
         self.publish_next(self.next_seq());
@@ -547,6 +558,7 @@ impl Running {
     ) -> Option<Result<u64, String>> {
         let (started, begun_ms) = (Instant::now(), self.observe());
         self.sync_on_request();
+        self.writing.snapshot_begun();
         let outcome = match self.start_saving(started, begun_ms) {
             Ok(true) => return None,
             Ok(false) => self.try_snapshot(begun_ms, patience),
@@ -684,6 +696,7 @@ impl Running {
     fn stored(&mut self, report: &PushReport, taken: Taken) {
         (self.parent, self.seq, self.damaged_ms) = (Some(report.snapshot), report.seq, None);
         self.follow(report.snapshot, report.base.unwrap_or(report.snapshot), true);
+        self.writing.snapshot_stored();
         self.generation.taken();
         self.pacer.taken(taken);
     }
@@ -823,7 +836,14 @@ impl Running {
         // Only this thread pushes for the VM, so there is nothing to wait for. The commit also rewrites the snapshots
         // of a rival primary, and may never catch up with them, so stepping down must be able to interrupt it.
         let interrupt = Cancel(self.settings.interrupted.clone());
-        let committed = match self.beside_checkpoints(|| outcome?.commit_with(Duration::ZERO, &interrupt)) {
+        let parent = self.parent;
+        let commit = || {
+            let mut prepared = outcome?;
+            // The disk may have evicted blocks that only this snapshot has.
+            prepared.require(parent);
+            prepared.commit_with(Duration::ZERO, &interrupt)
+        };
+        let committed = match self.beside_checkpoints(commit) {
             Ok(committed) => committed,
             Err(error) => return self.rebase_failed(&error, reports),
         };

@@ -1,0 +1,160 @@
+//! Disks that the guest's own data fill.
+
+use std::time::Duration;
+
+use super::Library;
+use super::household::{DATA_MIB, blocks, free_mib, leave_free};
+use crate::counter::SERVICE;
+use crate::layouts::in_namespaces;
+
+pub(super) const SHORTAGE: &str = "too little space to save";
+
+/// A MiB that takes this long was admitted in small portions.
+const SLOW: Duration = Duration::from_secs(5);
+
+impl Library {
+    /// Writes from this MiB on until a node reports the shortage, and returns the end.
+    pub(super) fn fill_up(&mut self, from_mib: u64, node: usize) -> u64 {
+        for mib in from_mib..DATA_MIB {
+            if self.write_mib(mib..mib + 1) > SLOW && self.report(node).contains(SHORTAGE) {
+                return mib + 1;
+            }
+        }
+        panic!("the disks have not filled\n{}", self.counter.logs());
+    }
+}
+
+/// Regression test: the nodes handed the service around, each time with a boot, and `gc` failed.
+#[test]
+fn guest_on_full_disks_stays_where_it_is_and_recovers_by_a_deletion() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[280; 3], "disk");
+        let boot = library.counter.read("/peek").1;
+        let end = library.fill_up(0, 1);
+        assert!(end >= 40, "only {end} MiB were admitted");
+        library.wait_for_report(1, "at the recent rate");
+        library.compare(blocks(0..end), &(0..0));
+        library.counter.read("/count");
+
+        library.delete_mib(0..end - 4);
+        library.collect();
+        library.wait_until_pcs_are_safe();
+        library.write_mib(end..end + 24);
+        assert!(!library.report(0).contains(SHORTAGE), "{}", library.report(0));
+        assert_eq!((library.counter.primary(), library.counter.read("/peek").1), (0, boot));
+        library.run(&["move", SERVICE, "node-2"]);
+        library.compare(blocks(0..end + 24), &(0..0));
+    });
+}
+
+/// Each pause completes the guest's queued writes, so only the guest's own writes show that a suspension ends them.
+fn is_held_before_the_disks_are_full(durability: &str) {
+    let library = Library::on_pcs(&[280; 3], durability);
+    let boot = library.counter.read("/peek").1;
+    library.disks.iter().for_each(|disk| leave_free(disk, 64));
+    library
+        .counter
+        .shell("setsid dd if=/dev/urandom of=/dev/vda bs=1M seek=1 count=96 oflag=direct > /dd.log 2>&1 &");
+    library.wait_for_report(1, SHORTAGE);
+    for _ in 0..300 {
+        assert!(free_mib(&library.disks[0]) > 0, "the guest has filled the disk\n{}", library.counter.logs());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    library.disks.iter().for_each(|disk| leave_free(disk, 900));
+    library.counter.shell("until grep -q '^96+0 records out' /dd.log; do sleep 1; done");
+    library.wait_until_pcs_are_safe();
+    assert_eq!((library.counter.primary(), library.counter.read("/peek").1), (0, boot));
+}
+
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_in_synchronous_mode_is_held_before_the_disks_are_full() {
+    in_namespaces(|| is_held_before_the_disks_are_full("sync"));
+}
+
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_in_asynchronous_mode_is_held_before_the_disks_are_full() {
+    in_namespaces(|| is_held_before_the_disks_are_full("async"));
+}
+
+/// Regression test: the unsaved data left no room for the snapshot without which they cannot be evicted.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_whose_burst_outruns_its_snapshots_is_saved_all_the_same() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[480; 3], "async");
+        library.run(&["service", "set", SERVICE, "--interval", "10m"]);
+        library.write_mib(0..280);
+        library.run(&["move", SERVICE, "node-2"]);
+        library.compare(blocks(0..280), &(0..0));
+    });
+}
+
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_leaves_a_full_disk_for_one_with_room() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[160, 800, 800], "disk");
+        let end = library.fill_up(0, 0);
+        library.counter.until("a successor", || library.counter.find_primary(1..3));
+        library.counter.read("/peek");
+        assert!(library.write_mib(end..end + 40) < SLOW);
+        library.compare(blocks(0..end + 40), &(0..0));
+    });
+}
+
+/// The primary has room, but could commit nothing if both standbys ran out of it.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_writes_only_what_a_majority_can_store() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[900, 200, 200], "disk");
+        let end = library.fill_up(0, 0);
+        library.delete_mib(0..end - 4);
+        library.collect();
+        library.wait_until_pcs_are_safe();
+        library.write_mib(end..end + 24);
+        library.fail_over();
+        library.compare(blocks(0..end + 24), &(0..0));
+    });
+}
+
+/// Regression test: the standby could not record the catalog that would have let it drop its obsolete packs.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_is_safe_again_once_its_data_fit_on_the_standby_that_has_filled_up() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[900, 900, 160], "disk");
+        library.counter.kill(2);
+        library.write_mib(0..240);
+        library.restart(2);
+        library.wait_for_report(0, "node-3 cannot take over");
+        assert!(library.write_mib(240..256) < SLOW);
+        library.delete_mib(0..224);
+        library.collect();
+        library.wait_until_pcs_are_safe();
+        library.run(&["move", SERVICE, "node-3"]);
+        library.compare(blocks(0..256), &(0..0));
+    });
+}
+
+/// Another program takes the standby's reserve too, so that it cannot even record a catalog.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_is_safe_again_after_a_standby_has_lost_its_reserve_as_well() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[900, 900, 200], "disk");
+        library.counter.kill(2);
+        library.write_mib(0..240);
+        library.restart(2);
+        library.counter.until("a full standby", || (free_mib(&library.disks[2]) < 40).then_some(()));
+        leave_free(&library.disks[2], 0);
+        library.write_mib(240..256);
+        library.delete_mib(0..240);
+        library.collect();
+        library.wait_until_pcs_are_safe();
+        library.run(&["move", SERVICE, "node-3"]);
+        library.compare(blocks(0..256), &(0..0));
+    });
+}
