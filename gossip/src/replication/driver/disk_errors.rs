@@ -1,8 +1,9 @@
 //! The current disk errors of replication, for the status.
 
-use parking_lot::Mutex;
-
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
 
 /// The kind of data whose write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,19 +16,23 @@ pub(super) enum Written {
 
 /// The error of the last attempt, for each kind that is failing.
 #[derive(Debug, Default)]
-pub(super) struct DiskErrors(Mutex<BTreeMap<Written, String>>);
+pub(super) struct DiskErrors {
+    errors: Mutex<BTreeMap<Written, String>>,
+    /// Whether a task waits for the end of a shortage of space.
+    pub(super) is_awaiting_room: AtomicBool,
+}
 
 impl DiskErrors {
     pub(super) fn begin(&self, written: Written, what: String) {
-        self.0.lock().insert(written, what);
+        self.errors.lock().insert(written, what);
     }
 
     pub(super) fn end(&self, written: Written) {
-        self.0.lock().remove(&written);
+        self.errors.lock().remove(&written);
     }
 
     /// The error that blocks the most work.
     pub(super) fn first(&self) -> Option<String> {
-        self.0.lock().values().next().cloned()
+        self.errors.lock().values().next().cloned()
     }
 }

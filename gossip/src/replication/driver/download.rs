@@ -1,6 +1,7 @@
 //! Downloads ranges of parts for the replicator. Each group is verified before it is written.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::wire::{Denial, Granted, Request as WireRequest, Response};
@@ -67,16 +68,33 @@ pub(super) async fn run(replication: Arc<Replication>, replicas: Arc<ReplicaStor
 
 /// Fails unless the disk has room for this many bytes. The failure is delayed, because the request is then repeated.
 async fn check_room(
-    replication: &Replication,
+    replication: &Arc<Replication>,
     replicas: &Arc<ReplicaStore>,
     bytes: u64,
 ) -> Result<(), Failure> {
-    let replicas = replicas.clone();
-    let checked = replication.net.tasks.blocking(move || replicas.check_room(bytes)).await;
+    let store = replicas.clone();
+    let checked = replication.net.tasks.blocking(move || store.check_room(bytes)).await;
     let Err(error) = checked.map_err(|error| error.to_string())? else { return Ok(()) };
     replication.disk_errors.begin(Kind::Parts, error.to_string());
+    if !replication.disk_errors.is_awaiting_room.swap(true, Ordering::SeqCst) {
+        replication.net.tasks.spawn(await_room(replication.clone(), replicas.clone()));
+    }
     tokio::time::sleep(limits::KEEP_AGAIN).await;
     Err(Failure::Failed(error.to_string()))
+}
+
+/// Ends the report of a shortage once there is room. No download may follow that would show it.
+async fn await_room(replication: Arc<Replication>, replicas: Arc<ReplicaStore>) {
+    loop {
+        tokio::time::sleep(limits::KEEP_AGAIN).await;
+        let replicas = replicas.clone();
+        let has_room = move || replicas.check_room(limits::PACK_BUFFER_BYTES as u64).is_ok();
+        if replication.net.tasks.blocking(has_room).await.unwrap_or(true) {
+            break;
+        }
+    }
+    replication.disk_errors.is_awaiting_room.store(false, Ordering::SeqCst);
+    replication.disk_errors.end(Kind::Parts);
 }
 
 async fn fetch(
