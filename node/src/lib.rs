@@ -61,7 +61,7 @@ pub use logic::pins::fuzzing as pin_fuzzing;
 pub use logic::throttle::ThrottleCause;
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};
-pub use replica::scrub::ScrubStatus;
+pub use replica::scrub::{LostData, ScrubStatus};
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub use service::opening_fuzzing;

@@ -242,10 +242,7 @@ pub const REST_RETRY_MAX: Duration = Duration::from_secs(30);
 /// seconds.
 pub(crate) const INGEST_UNCANCELLED_BYTES_MAX: u64 = 4 << 30;
 
-/// Snapshots wait for the repair of their parent for a millisecond per this many bytes of state, which is about the
-/// rate at which a base is written, and for [`REPAIR_WAIT_MS_MAX`] at most.
-pub(crate) const REPAIR_WAIT_BYTES_PER_MS: u64 = 400_000;
-/// See [`REPAIR_WAIT_BYTES_PER_MS`].
+/// The longest time for which snapshots wait for a repair of their parent that has not failed yet.
 pub(crate) const REPAIR_WAIT_MS_MAX: u64 = 120_000;
 
 /// How often the rest of a restored snapshot is counted.
@@ -269,6 +266,9 @@ pub const SCRUB_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// How often a node checks for damaged packs to repair. Each check walks the manifests in memory.
 pub const SCRUB_MEND_LOOK: Duration = Duration::from_secs(2);
+
+/// How often a node examines the newest snapshots for lost data.
+pub(crate) const SCRUB_LOSS_LOOK: Duration = Duration::from_secs(5);
 
 /// The first and the longest delay before another attempt to repair a pack. A guess.
 pub const SCRUB_MEND_RETRY_MIN: Duration = Duration::from_secs(5);

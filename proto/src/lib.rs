@@ -22,6 +22,7 @@ mod ids;
 mod index;
 pub mod join;
 mod lineage;
+mod lost;
 mod manifest;
 mod name;
 mod pack_list;
@@ -61,6 +62,7 @@ pub use wire::WireError;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::former_keys::{FormerKey, former_keys, needed_keys, set_former_keys};
+    pub use crate::lost::{Loss, LostChunks, SECTOR_BYTES, describe_markers, markers};
     pub use crate::span::Span;
     pub use crate::wire::call::InputPart;
     pub use crate::wire::capability::{Capability, CapabilityReport, CapabilitySet};

@@ -108,7 +108,15 @@ impl Store {
     /// # Errors
     /// If the service is busy, or the parent cannot be read.
     pub fn begin_push(&self, request: PushRequest) -> Result<Push, PushError> {
-        push::begin_push(&self.parts.writer, request)
+        self.begin_push_with(request, push::IfDamaged::Replace)
+    }
+
+    pub(crate) fn begin_push_with(
+        &self,
+        request: PushRequest,
+        if_damaged: push::IfDamaged,
+    ) -> Result<Push, PushError> {
+        push::begin_push(&self.parts.writer, request, if_damaged)
     }
 
     /// Sets or removes the source from which pushes and rebases of a service fetch the few chunks that they need from

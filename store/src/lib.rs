@@ -107,21 +107,24 @@ pub mod internal {
     use std::path::{Path, PathBuf};
     use std::sync::Arc;
 
-    use sustain_proto::internal::CapabilitySet;
+    use sustain_proto::internal::{CapabilitySet, LostChunks};
     use sustain_proto::{KeyId, PackRef, RegionName, ServiceName, SnapshotId};
 
     pub use crate::format::sealer::{PackSealer, SealedChunk};
     pub use crate::gc::named_pins::RemovedPins;
     use crate::gc::rebase::{Purpose, prepare_for};
     pub use crate::limits::RESERVE_BYTES_MIN;
+    pub use crate::read::lost::LostRange;
     pub use crate::receive::reproduce::Reproduction;
+    pub use crate::state::catalog::bad_packs::damaged_pack;
     pub use crate::state::catalog::expected::SnapshotInUse;
     pub use crate::state::packs::logged::LoggedChunks;
     pub use crate::sys::parallel::behind;
     pub use crate::v1::{ASSUMED_FORMAT, Capabilities};
+    use crate::write::push::IfDamaged;
     use crate::{
-        Fault, ForeignDirectory, ImportError, PreparedRebase, Progress, Push, PushError, ReadError,
-        RebaseError, RebaseOptions, ServiceKey, SnapshotReader, Store,
+        Fault, ForeignDirectory, ImportError, PreparedRebase, Progress, Push, PushError, PushRequest,
+        ReadError, RebaseError, RebaseOptions, ServiceKey, SnapshotReader, Store,
     };
 
     /// Like [`Store::prepare_rebase_with`], but frees as much as [`Store::prepare_gc`] would.
@@ -135,6 +138,21 @@ pub mod internal {
         progress: &dyn Progress,
     ) -> Result<PreparedRebase, RebaseError> {
         prepare_for(Purpose::Collection, store.shared_catalog(), service, options, progress)
+    }
+
+    /// Like [`Store::begin_push`], but also continues a format 2 parent that has damaged packs. The call copies what is
+    /// readable of those, and [`Push::gaps`] lists the rest.
+    ///
+    /// # Errors
+    /// As for [`Store::begin_push`], and if the parent's index or a further pack is damaged.
+    pub fn begin_salvage(store: &Store, request: PushRequest) -> Result<Push, PushError> {
+        store.begin_push_with(request, IfDamaged::Salvage)
+    }
+
+    /// The chunks of a snapshot that may have markers of lost data. The call reads no pack.
+    #[must_use]
+    pub fn lost_chunks(store: &Store, id: SnapshotId) -> Option<LostChunks> {
+        LostChunks::of(&store.shared_catalog().state().snapshots.get(&id)?.manifest)
     }
 
     /// The free space that a node keeps for deletions, a rebase and its own records. The call does not use the disk.

@@ -398,8 +398,11 @@ pub const RESTART_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The restart backoff is reset once a disk server has run for this long.
 pub const RESTART_SETTLED: Duration = Duration::from_secs(5);
 
-/// Seconds that QEMU waits for the disk server to return before it pauses the VM.
-pub const NBD_RECONNECT_SECONDS: u32 = 5;
+/// Seconds that QEMU waits for the server of an ISO to return before it pauses the VM.
+pub const ISO_RECONNECT_SECONDS: u32 = 5;
+
+/// The same for the disk's server. The wait must not end, because the guest would get an I/O error.
+pub const DISK_RECONNECT_SECONDS: u32 = 365 * 86_400;
 
 /// Maximum length of a Unix socket path. Linux's `sun_path` has 108 bytes, including the terminator.
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;

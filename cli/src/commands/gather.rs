@@ -86,6 +86,10 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
         code = exit::PARTIAL;
         output.message(&describe_skipped(skipped));
     }
+    if let Some(bytes) = value["bytes_lost"].as_u64().filter(|bytes| *bytes > 0) {
+        code = exit::PARTIAL;
+        output.message(&format!("warning: {}", sustain_proto::internal::describe_markers(bytes)));
+    }
     output.result(&value, describe)?;
     Ok(code)
 }

@@ -19,8 +19,8 @@ use crate::target::{Selection, Target};
 ///
 /// Log format 2 keeps a synchronous service answering while its guest reads or writes large files. A cluster gets it if
 /// every member responds. Releases before 0.2 cannot connect afterwards. Disk mode is enabled in the same way, and
-/// shuts out release 0.2. So is log format 3, which makes commits faster and shuts out release 0.3. The exit code is 3
-/// if a member prevents one of these steps.
+/// shuts out release 0.2. So is log format 3, which makes commits faster and shuts out release 0.3, and the record of
+/// lost chunks, which shuts out release 0.4. The exit code is 3 if a member prevents one of these steps.
 ///
 /// The command also lists each service and member that has kept a weaker default of an earlier release, with the way to
 /// change or confirm it. It changes none of them unasked, and they do not affect the exit code.

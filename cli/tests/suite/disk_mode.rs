@@ -3,6 +3,7 @@
 #[path = "../../../vmdriver/tests/disk/client.rs"]
 mod client;
 mod library;
+mod lost_file;
 mod stream;
 
 use std::fs::File;

@@ -45,7 +45,7 @@ fn run_plan(name: &str, plan: &Plan, random: StdRng) -> Result<usize, String> {
     outcome.map_err(|violation| format!("{violation}\n  logs: {}", logs.display()))
 }
 
-fn number(variable: &str, default: u64) -> u64 {
+pub(crate) fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 

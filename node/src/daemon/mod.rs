@@ -304,6 +304,7 @@ impl Daemon {
         let resources = Resources {
             config: state.config.clone(),
             store: state.store.clone(),
+            scrub: state.scrub.clone(),
             cluster: self.cluster.clone(),
             events: state.events.clone(),
             names: handler.names.clone(),

@@ -19,12 +19,14 @@ use crate::logic::MachineConfig;
 use crate::names::Names;
 use crate::replica::log::LogReplicas;
 use crate::replica::observers::Observers;
+use crate::replica::scrub::ScrubWatch;
 use crate::service::{DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings};
 use crate::table::ServiceTable;
 
 pub(super) struct Resources {
     pub(super) config: Arc<NodeSettings>,
     pub(super) store: Store,
+    pub(super) scrub: Arc<ScrubWatch>,
     pub(super) cluster: Cluster,
     pub(super) events: Arc<EventLog>,
     pub(super) names: Names,
@@ -124,6 +126,7 @@ impl Resources {
             // Each service has its own directory, so that their logs stay apart.
             run: self.config.run.join(service.name.as_str()),
             store: self.store.clone(),
+            scrub: self.scrub.clone(),
             cluster: self.cluster.clone(),
             runtime: tokio::runtime::Handle::current(),
             driver: driver_of(service, &self.vms),

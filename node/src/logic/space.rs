@@ -45,9 +45,8 @@ impl Level {
             && self.free_bytes >= other.free_bytes.saturating_add(ADVANTAGE_BYTES_MIN)
     }
 
-    /// What a guest may write that has written `unsaved_bytes` since its last stored snapshot began.
-    pub(crate) const fn room(self, unsaved_bytes: u64, is_collecting: bool) -> Room {
-        let owed_bytes = unsaved_bytes.saturating_mul(COPIES - 1);
+    /// What a guest may write whose earlier writes still need [this much space](owed_bytes).
+    pub(crate) const fn room(self, owed_bytes: u64, is_collecting: bool) -> Room {
         let bytes = self.spare_bytes().saturating_sub(owed_bytes) / COPIES;
         let floor_bytes = self.reserve_bytes / if is_collecting { 8 } else { 4 };
         if bytes >= ROOM_BYTES_MIN {
@@ -58,6 +57,12 @@ impl Level {
             Room::Exhausted
         }
     }
+}
+
+/// The space that a guest's writes still need: those since its last stored snapshot began, and those in deltas that the
+/// next rebase copies.
+pub(crate) const fn owed_bytes(unsaved_bytes: u64, delta_bytes: u64) -> u64 {
+    unsaved_bytes.saturating_mul(COPIES - 1).saturating_add(delta_bytes)
 }
 
 /// How much a guest may write, in ascending order.
@@ -137,13 +142,20 @@ mod tests {
     fn a_guest_that_uses_all_its_room_leaves_the_reserve_after_every_copy() {
         let mut free_mib = 948;
         let mut unsaved_mib = 0;
-        while let Room::Bytes(bytes) = level(free_mib).room(unsaved_mib * MIB, false) {
+        while let Room::Bytes(bytes) = level(free_mib).room(owed_bytes(unsaved_mib * MIB, 0), false) {
             let written_mib = (bytes / MIB).min(7);
             free_mib -= written_mib;
             unsaved_mib += written_mib;
         }
         assert_eq!((unsaved_mib, free_mib - 2 * unsaved_mib), (300, 48));
         assert!(Room::Scarce.needs_snapshot(unsaved_mib * MIB));
+    }
+
+    /// Regression test: the guest used the space into which a running rebase was copying its deltas.
+    #[test]
+    fn the_space_for_a_rebase_is_not_the_guests() {
+        assert_eq!(level(248).room(owed_bytes(0, 170 * MIB), false), Room::Bytes(10 * MIB));
+        assert_eq!(level(248).room(owed_bytes(0, 200 * MIB), false), Room::Scarce);
     }
 
     #[test]

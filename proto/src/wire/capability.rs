@@ -43,11 +43,13 @@ pub enum Capability {
     LogFormat3,
     /// A key change may proceed in steps, between which a base has packs under several keys.
     KeySteps,
+    /// A snapshot may have markers in the place of lost sectors.
+    LostChunks,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Copies,
         Self::Witness,
         Self::Hostnames,
@@ -63,6 +65,7 @@ impl Capability {
         Self::PublicEntry,
         Self::LogFormat3,
         Self::KeySteps,
+        Self::LostChunks,
     ];
 
     /// The name in a [`CapabilityReport`]. It never changes.
@@ -84,6 +87,7 @@ impl Capability {
             Self::PublicEntry => "public-entry",
             Self::LogFormat3 => "log-format-3",
             Self::KeySteps => "key-steps",
+            Self::LostChunks => "lost-chunks",
         }
     }
 
@@ -102,6 +106,7 @@ impl Capability {
             | Self::ScsiDrive => 6,
             Self::DiskMode | Self::LanHealth | Self::CommonCpu | Self::PublicEntry => 7,
             Self::LogFormat3 | Self::KeySteps => 8,
+            Self::LostChunks => 9,
         }
     }
 }

@@ -169,14 +169,18 @@ fn read(reader: &SnapshotReader, region: &RegionName, range: Range<u64>) -> Resu
         let fault = |source| ChunkFault { region: region.clone(), position, source };
         if start >= range.start && start + chunk_bytes as u64 <= range.end {
             let from = (start - range.start) as usize;
-            reader.read_chunk(region, position, &mut data[from..from + chunk_bytes]).map_err(fault)?;
+            let chunk = &mut data[from..from + chunk_bytes];
+            reader.read_chunk(region, position, chunk).map_err(fault)?;
+            reader.check_intact(region, position, chunk, 0..chunk_bytes).map_err(fault)?;
             continue;
         }
         partial.clear();
         partial.resize(chunk_bytes, 0);
         if reader.read_chunk(region, position, &mut partial).map_err(fault)? == ChunkRead::Data {
             let (from, to) = (range.start.max(start), range.end.min(start + chunk_bytes as u64));
-            let part = &partial[(from - start) as usize..(to - start) as usize];
+            let within = (from - start) as usize..(to - start) as usize;
+            reader.check_intact(region, position, &partial, within.clone()).map_err(fault)?;
+            let part = &partial[within];
             data[(from - range.start) as usize..(to - range.start) as usize].copy_from_slice(part);
         }
     }

@@ -29,6 +29,7 @@ pub use view::ChunkFault;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::diff::files_at;
     pub use crate::ext4::InodeKind;
     pub use crate::files::{
         Content, Copied, CopyOptions, Disk, DiskError, FileError, FileInfo, FileSystem, Listing, Remark,

@@ -70,6 +70,8 @@ pub(crate) struct RegionView {
     chunks: Arc<Chunks>,
     region: RegionName,
     bytes: u64,
+    /// Whether a read of lost sectors returns their markers instead of failing.
+    has_markers: bool,
 }
 
 impl RegionView {
@@ -77,7 +79,11 @@ impl RegionView {
     pub(crate) fn new(reader: Arc<SnapshotReader>, chunks: Arc<Chunks>, region: &RegionName) -> Option<Self> {
         let found = reader.regions().iter().find(|known| known.name == *region)?;
         let (region, bytes) = (found.name.clone(), found.bytes);
-        Some(Self { reader, chunks, region, bytes })
+        Some(Self { reader, chunks, region, bytes, has_markers: false })
+    }
+
+    pub(crate) fn with_markers(self) -> Self {
+        Self { has_markers: true, ..self }
     }
 
     /// The size of the region.
@@ -101,7 +107,18 @@ impl RegionView {
             let part = (CHUNK_BYTES - within).min(wanted - done);
             let into = &mut buf[done..done + part];
             match self.chunk(position, ahead)? {
-                Some(plain) => into.copy_from_slice(&plain[within..within + part]),
+                Some(plain) => {
+                    if !self.has_markers {
+                        let checked =
+                            self.reader.check_intact(&self.region, position, &plain, within..within + part);
+                        checked.map_err(|source| ChunkFault {
+                            region: self.region.clone(),
+                            position,
+                            source,
+                        })?;
+                    }
+                    into.copy_from_slice(&plain[within..within + part]);
+                }
                 None => into.fill(0),
             }
             done += part;

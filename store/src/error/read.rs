@@ -56,6 +56,12 @@ pub enum ReadError {
         /// The reason.
         reason: String,
     },
+    /// The bytes were lost before the snapshot was taken.
+    #[error("the data at offset {offset} was lost, because no node had a good copy")]
+    Lost {
+        /// The offset of the first lost sector in its region.
+        offset: u64,
+    },
     /// A file or journal error.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -68,7 +74,7 @@ impl ReadError {
         match self {
             Self::NotFound { .. } | Self::PackNotFound { .. } | Self::Elsewhere { .. } => ErrorKind::NotFound,
             Self::Ambiguous { .. } | Self::Selector { .. } => ErrorKind::Refused,
-            Self::Inconsistent { .. } => ErrorKind::Corrupt,
+            Self::Inconsistent { .. } | Self::Lost { .. } => ErrorKind::Corrupt,
             Self::Fault(fault) => fault.kind(),
         }
     }

@@ -96,7 +96,7 @@ impl Draft {
                 .finish(&mut tools, &promoted.regions)?,
             Some(old) => {
                 let mut writer = fold.into_tree(&mut tools)?;
-                let compaction = Compaction { keeps, is_thorough, from, progress };
+                let compaction = Compaction { keeps, is_thorough, from, progress, salvage: None };
                 if let Reencryption::Step(bytes) = reencryption {
                     writer.reencrypt(&mut tools, &promoted.regions, bytes, compaction)?;
                 } else if old.remote.is_none() && old.key == tools.key {

@@ -6,6 +6,7 @@ pub(crate) mod content;
 pub(crate) mod diff;
 pub(crate) mod foreign;
 pub(crate) mod loaded;
+pub(crate) mod lost;
 pub(crate) mod query;
 pub(crate) mod reader;
 pub(crate) mod restore;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use sustain_proto::internal::LostChunks;
 use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
 use super::chunk_reader::{Chunks, Location, ReaderPool};
@@ -33,6 +34,7 @@ pub enum ChunkRead {
 /// positions concerned as data, never as zeros, and [`SnapshotReader::read_chunk`] returns the error.
 pub struct SnapshotReader {
     pub(crate) view: View,
+    pub(super) lost: Option<LostChunks>,
     _pin: Pin,
     readers: ReaderPool,
 }
@@ -68,7 +70,12 @@ impl SnapshotReader {
 
     /// Wraps a view whose packs are pinned.
     pub(crate) fn new(view: View, pin: Pin) -> Self {
-        Self { view, _pin: pin, readers: ReaderPool::default() }
+        Self {
+            lost: LostChunks::of(&view.snapshot.manifest),
+            view,
+            _pin: pin,
+            readers: ReaderPool::default(),
+        }
     }
 
     /// The snapshot's id.

@@ -73,6 +73,11 @@ impl Builder {
         }
     }
 
+    /// Continues a base that has the contents of its parent.
+    pub(crate) fn of_tree(tree: TreeWriter) -> Self {
+        Self { writer: Writer::Tree(Box::new(tree)), regions: Vec::new(), may_fold: false }
+    }
+
     /// The regions that have been begun, in order.
     pub(crate) fn regions(&self) -> &[Region] {
         &self.regions

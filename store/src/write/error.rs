@@ -78,6 +78,12 @@ pub enum PushError {
         /// The error from its source.
         source: std::io::Error,
     },
+    /// The push has salvaged a damaged parent, and has not read all that was unreadable there.
+    #[error("the damaged parts of region {region} were not read again")]
+    Gaps {
+        /// The region.
+        region: RegionName,
+    },
     /// An earlier ingest failed, so the snapshot is incomplete.
     #[error("an earlier region of this push failed")]
     Broken,
@@ -109,7 +115,7 @@ impl PushError {
             | Self::TooMuchData { .. }
             | Self::Manifest(_)
             | Self::Index(_) => ErrorKind::Refused,
-            Self::Source { .. } | Self::Broken => ErrorKind::Failed,
+            Self::Source { .. } | Self::Gaps { .. } | Self::Broken => ErrorKind::Failed,
             Self::Parent(error) => error.kind(),
             Self::Fault(fault) => fault.kind(),
         }

@@ -97,6 +97,7 @@ impl Fold<'_> {
         // Even a dead chunk with a reference rules a pack out: it could be found by id after its reference is gone.
         let is_kept = |number: &u32| {
             index.directory(*number).is_all_self_contained()
+                && !tools.catalog.cached_state().lacks(&index.pack(*number).id)
                 && (self.keeps)(live[*number as usize], index.pack(*number).bytes)
         };
         Ok((0..live.len() as u32).filter(is_kept).collect())

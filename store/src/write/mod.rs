@@ -14,6 +14,7 @@ pub(crate) mod page_marks;
 pub(crate) mod page_owners;
 pub(crate) mod push;
 pub(crate) mod request;
+pub(crate) mod salvage;
 pub(crate) mod source;
 pub(crate) mod tree;
 mod v1;

@@ -1,15 +1,17 @@
 //! A push, which creates a snapshot from the bytes of its regions and stores what differs from the base.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use sustain_proto::internal::LostChunks;
 use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
-    Manifest, ManifestError, NodeId, PackRef, Region, RegionName, ServiceName, SnapshotId, SnapshotKind,
-    Term, TermOrigin, VersionedManifest,
+    Manifest, ManifestError, NodeId, PackId, PackRef, Region, RegionName, ServiceName, SnapshotId,
+    SnapshotKind, Term, TermOrigin, VersionedManifest,
 };
 
 use super::Writer;
@@ -18,13 +20,14 @@ use super::delta::{Caches, Parent};
 use super::error::PushError;
 use super::ingest::{Spans, Tools};
 use super::request::{PushLineage, PushReport, PushRequest};
+use super::salvage::{Gaps, Salvage};
 use super::source::{ChunkSource, Given, RegionSource};
 use super::v1;
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::loaded::{Absent, LoadedSnapshot, base_of, is_usable};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::bad_packs::quarantine_found;
+use crate::state::catalog::bad_packs::{absent, quarantine_found};
 use crate::state::catalog::gate::{Gate, Work};
 use crate::state::catalog::pins::Pin;
 use crate::state::catalog::processes::Pinned;
@@ -56,6 +59,18 @@ pub struct Push {
     parent: Option<Arc<Snapshot>>,
     /// The size of the regions that were read whole, without their holes.
     data_bytes: u64,
+    /// The positions that a damaged parent has lost, and that have not been read yet.
+    gaps: Gaps,
+    lost: Option<LostChunks>,
+}
+
+/// What a push does if its parent has damaged packs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfDamaged {
+    /// It stores all regions anew.
+    Replace,
+    /// It continues what is readable of a format 2 parent.
+    Salvage,
 }
 
 impl fmt::Debug for Push {
@@ -79,7 +94,11 @@ fn place(
     state: &State,
     service: &ServiceName,
     lineage: &PushLineage,
+    if_damaged: IfDamaged,
 ) -> (Position, Option<Arc<Snapshot>>) {
+    let is_fit = |parent: &Snapshot| {
+        is_usable(state, parent) || (if_damaged == IfDamaged::Salvage && parent.manifest.v2.is_some())
+    };
     match *lineage {
         PushLineage::ContinueNewest { node, nonce } => match state.all_of_service(service).pop() {
             Some(newest) => {
@@ -89,7 +108,7 @@ fn place(
                     Position { term, origin, parents: vec![newest.id], seq },
                     // A damaged snapshot is still continued, by a base. Otherwise it would become the newest again
                     // once repaired.
-                    Some(newest).filter(|newest| is_usable(state, newest)),
+                    Some(newest).filter(|newest| is_fit(newest)),
                 )
             }
             None => {
@@ -104,8 +123,7 @@ fn place(
             let position = Position { term, origin, parents: ids.collect(), seq };
             // Changes are relative to the first parent. The other parent of a merge is a different state.
             let first = held.into_iter().next().flatten();
-            let is_good =
-                |first: &Arc<Snapshot>| first.manifest.service == *service && is_usable(state, first);
+            let is_good = |first: &Arc<Snapshot>| first.manifest.service == *service && is_fit(first);
             (position, first.filter(is_good))
         }
     }
@@ -132,6 +150,7 @@ struct Continuation {
     is_recent: bool,
     /// Otherwise, the snapshots of the generation whose chunks can be reused.
     siblings: Vec<Arc<Snapshot>>,
+    damaged: BTreeSet<PackId>,
 }
 
 impl Continuation {
@@ -142,6 +161,10 @@ impl Continuation {
         recent: Option<&Parent>,
     ) -> Result<(Self, Vec<Pinned>), ReadError> {
         let base = base_of(&catalog.lost, state, &snapshot)?;
+        let mut damaged = BTreeSet::new();
+        if !is_usable(state, &snapshot) {
+            damaged.extend(absent(state, &snapshot).chain(absent(state, &base)).map(|pack| pack.id));
+        }
         let absent = Absent::Fetched.if_remote(state, &snapshot);
         let recent = recent.map(|recent| &recent.view).filter(|view| {
             view.snapshot.id == snapshot.id
@@ -156,7 +179,7 @@ impl Continuation {
         let cached = recent.into_iter().flat_map(|view| view.chunk_index.packs()).map(|(pack, _)| pack);
         let pinned =
             listed.chain(cached).map(|pack| *pack.id.as_bytes()).chain([*base.id.as_bytes()]).collect();
-        Ok((Self { is_recent: recent.is_some(), base, snapshot, absent, siblings }, pinned))
+        Ok((Self { is_recent: recent.is_some(), base, snapshot, absent, siblings, damaged }, pinned))
     }
 
     fn load(&self, catalog: &Arc<Catalog>) -> Result<Parent, ReadError> {
@@ -168,28 +191,42 @@ impl Continuation {
 }
 
 /// Implements [`Store::begin_push`](crate::Store::begin_push).
-pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<Push, PushError> {
+pub(crate) fn begin_push(
+    writer: &Arc<Writer>,
+    request: PushRequest,
+    if_damaged: IfDamaged,
+) -> Result<Push, PushError> {
     let catalog = &writer.catalog;
     let PushRequest { service, lineage, time_ms } = request;
     let gate = catalog.gates.take(Work::Change, &service);
     let gate = gate.ok_or_else(|| PushError::Busy { service: service.clone() })?;
     let recent = writer.recent.take(&service);
     let choose = |state: &State| {
-        let (position, snapshot) = place(catalog, state, &service, &lineage);
+        let (position, snapshot) = place(catalog, state, &service, &lineage, if_damaged);
+        let parent = position.parents.first().and_then(|id| state.snapshots.get(id));
+        let lost = parent.and_then(|parent| LostChunks::of(&parent.manifest));
         let found = snapshot.map(|snapshot| Continuation::of(catalog, state, snapshot, recent.as_ref()));
         let (found, pinned) = found.transpose()?.unzip();
-        Ok::<_, PushError>(((position, found), pinned.unwrap_or_default()))
+        Ok::<_, PushError>(((position, found, lost), pinned.unwrap_or_default()))
     };
-    let ((position, found), pin) = catalog.pinned(choose)?;
+    let ((position, found, lost), pin) = catalog.pinned(choose)?;
+    let mut gaps = Gaps::new();
     let (tools, builder) = match &found {
         Some(found) => {
             // A generation always uses the key of its base.
-            let tools = Tools::new(catalog, catalog.keys.find(found.base.manifest.key)?, Pace::Full);
+            let mut tools = Tools::new(catalog, catalog.keys.find(found.base.manifest.key)?, Pace::Full);
             // The store's cache pays off only for repeated pushes.
             let blocks = recent.is_none().then(|| BlockCache::of_push(workers_max()));
             let parent = recent.filter(|_| found.is_recent).map_or_else(|| found.load(catalog), Ok);
             let parent = parent.map_err(|error| quarantining(catalog, error.into()))?;
-            let builder = Builder::delta(&tools, parent, Caches { marks: writer.marks.clone(), blocks });
+            let builder = if found.damaged.is_empty() {
+                Builder::delta(&tools, parent, Caches { marks: writer.marks.clone(), blocks })
+            } else {
+                let salvaged = Salvage::of(found.damaged.clone()).into_tree(parent.view, &mut tools);
+                let (tree, unreadable) = salvaged.map_err(|error| quarantining(catalog, error))?;
+                gaps = unreadable;
+                Builder::of_tree(tree)
+            };
             (tools, builder)
         }
         None => {
@@ -215,6 +252,8 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
         time_ms,
         parent: found.map(|found| found.snapshot),
         data_bytes: 0,
+        gaps,
+        lost,
     })
 }
 
@@ -243,6 +282,9 @@ impl Push {
     pub fn commit(mut self) -> Result<PushReport, PushError> {
         let builder = self.builder.take().ok_or(PushError::Broken)?;
         let (regions, counts) = (builder.regions().to_vec(), builder.counts());
+        if let Some(region) = regions.iter().find(|region| !self.gaps(&region.name).is_empty()) {
+            return Err(PushError::Gaps { region: region.name.clone() });
+        }
         let built = builder.finish(&mut self.tools);
         let mut built = built.map_err(|error| quarantining(&self.writer.catalog, error))?;
         let next = built.next.take();
@@ -258,7 +300,10 @@ impl Push {
         Ok(report)
     }
 
-    fn describe(&self, regions: Vec<Region>, built: Built) -> VersionedManifest {
+    fn describe(&self, regions: Vec<Region>, mut built: Built) -> VersionedManifest {
+        if let Some((lost, v2)) = self.lost.as_ref().zip(built.v2.as_mut()) {
+            lost.record(v2);
+        }
         let kind = match built.base {
             Some(base) => SnapshotKind::Delta { base },
             None => SnapshotKind::Base { came_from: Vec::new(), held: Vec::new() },
@@ -356,6 +401,18 @@ impl Push {
         self.parent.is_some()
     }
 
+    /// The bytes of a region that a salvaged parent has lost. They must be read before the commit.
+    #[must_use]
+    pub fn gaps(&self, region: &RegionName) -> Vec<Range<u64>> {
+        let chunk = CHUNK_BYTES as u64;
+        self.gaps.get(region).into_iter().flatten().map(|at| at * chunk..(at + 1) * chunk).collect()
+    }
+
+    /// Records that markers in these chunks stand for lost data. A service can have lost data in only one region.
+    pub fn record_lost(&mut self, region: &RegionName, positions: impl IntoIterator<Item = Range<u64>>) {
+        self.lost.get_or_insert_with(|| LostChunks::new(region.clone())).add(positions);
+    }
+
     /// The parent's id at the time of [`Store::begin_push`](crate::Store::begin_push); `None` for a service's first
     /// snapshot.
     #[must_use]
@@ -422,6 +479,7 @@ impl Push {
             return Err(PushError::DuplicateRegion { region: name.clone() });
         }
         let (spans, bytes) = data_of(name, source)?;
+        self.gaps.remove(name);
         let before = self.data_bytes;
         self.data_bytes = self.within_limit(before + bytes)?;
         v1::warn_at_size_limit(&self.writer.catalog, &self.service, before..self.data_bytes);
@@ -449,6 +507,9 @@ impl Push {
             self.inherit(&region, |bytes| bytes == region.bytes)?;
         }
         let spans = Spans::of(changed, region.bytes);
+        if let Some(gaps) = self.gaps.get_mut(name) {
+            gaps.retain(|position| !spans.contains(*position));
+        }
         self.build(|builder, tools| builder.store(tools, &region, &Given { region: name, source }, &spans))
     }
 

@@ -34,7 +34,7 @@ mod supervisor;
 
 pub use crate::driver::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 pub use crate::error::DiskError;
-pub use blocks::SnapshotBlocks;
+pub use blocks::{Abandoned, SnapshotBlocks};
 pub use control::message::DiskStatus;
 pub(crate) use control::message::Traffic;
 pub(crate) use handle::remove_dir;

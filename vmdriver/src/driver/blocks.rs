@@ -40,6 +40,11 @@ pub trait BlockSource: Send + Sync {
     fn is_quick(&self, _chunk: u64) -> bool {
         false
     }
+
+    /// Whether the markers in a chunk stand for lost data, whose reads must fail.
+    fn may_be_lost(&self, _chunk: u64) -> bool {
+        false
+    }
 }
 
 /// A block source as a region of a snapshot.

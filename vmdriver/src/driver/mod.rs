@@ -510,6 +510,11 @@ pub trait SnapshotSink {
     #[doc(hidden)]
     fn guest_reads(&mut self, _name: &RegionName, _source: &dyn RegionSource, _ranges: &[Range<u64>]) {}
 
+    /// Whether the changes of the disk suffice even for [`SnapshotScope::Whole`]. All of the disk is then readable.
+    fn continues_disk(&self) -> bool {
+        false
+    }
+
     /// Whether the sink continues a log that has the writes from [`Vm::write_source`], and therefore accepts
     /// [`SnapshotSink::writes`]. This method may change in any release.
     #[doc(hidden)]

@@ -14,7 +14,7 @@ use super::boot_files::{BootFile, iso_socket_path};
 use super::device_header::MachineDescription;
 use super::{disk, serial};
 use crate::guest;
-use crate::limits::{NBD_RECONNECT_SECONDS, TCG_BUFFER_MIB};
+use crate::limits::{DISK_RECONNECT_SECONDS, ISO_RECONNECT_SECONDS, TCG_BUFFER_MIB};
 use crate::spec::{Accel, MachineSpec, PortForward};
 
 /// QEMU's id for guest memory. It also names the RAM block in the device state.
@@ -239,7 +239,15 @@ fn drives(line: &mut Arguments, blueprint: &Blueprint) {
         if blueprint.is_proof {
             line.option("-blockdev", "driver=null-co,node-name=disk0,read-zeroes=on");
         } else {
-            line.option("-blockdev", nbd_backend("disk0", &disk::socket_path(), ("discard", "unmap".into())));
+            line.option(
+                "-blockdev",
+                nbd_backend(
+                    "disk0",
+                    &disk::socket_path(),
+                    DISK_RECONNECT_SECONDS,
+                    ("discard", "unmap".into()),
+                ),
+            );
         }
         let order = if blueprint.carried.is_some() { ",bootindex=1" } else { "" };
         line.option("-device", format!("{DISK_DEVICE}{order}"));
@@ -257,7 +265,10 @@ fn drives(line: &mut Arguments, blueprint: &Blueprint) {
             format!("ide-cd,id={DRIVE_ID},bus=ide.0,bootindex=2")
         };
         if carried.is_iso_served {
-            line.option("-blockdev", nbd_backend(ISO_ID, &iso_socket_path(), ("read-only", true.into())));
+            line.option(
+                "-blockdev",
+                nbd_backend(ISO_ID, &iso_socket_path(), ISO_RECONNECT_SECONDS, ("read-only", true.into())),
+            );
             drive += &format!(",drive={ISO_ID},rerror=stop");
         } else if let Some(path) = blueprint.carried_path(BootFile::Iso) {
             line.option("-blockdev", file_backend(ISO_ID, &path, true));
@@ -304,18 +315,23 @@ pub(crate) fn forward_rule(forward: &PortForward) -> String {
     format!("tcp:{}-{GUEST_ADDRESS}:{}", forward.host, forward.guest_port)
 }
 
-/// I/O errors pause the VM instead of reaching the guest; see [`super::stall`]. The disk follows the network card, so
-/// that the card has the same slot with and without a disk.
-const DISK_DEVICE: &str = "virtio-blk-pci,drive=disk0,rerror=stop,werror=stop";
+/// I/O errors pause the VM instead of reaching the guest, except those for lost data; see [`super::stall`]. The disk
+/// follows the network card, so that the card has the same slot with and without a disk.
+const DISK_DEVICE: &str = "virtio-blk-pci,drive=disk0,rerror=enospc,werror=stop";
 
-/// An NBD backend with one more option. QEMU waits briefly for a restarting server.
-fn nbd_backend(id: &str, socket: &str, (option, value): (&str, serde_json::Value)) -> String {
+/// An NBD backend with one more option. QEMU waits this long for a restarting server.
+fn nbd_backend(
+    id: &str,
+    socket: &str,
+    reconnect_seconds: u32,
+    (option, value): (&str, serde_json::Value),
+) -> String {
     json!({
         "driver": "nbd",
         "node-name": id,
         "server": { "type": "unix", "path": socket },
         "export": "disk0",
-        "reconnect-delay": NBD_RECONNECT_SECONDS,
+        "reconnect-delay": reconnect_seconds,
         option: value,
     })
     .to_string()
@@ -451,10 +467,10 @@ mod tests {
         let at = line.iter().rposition(|argument| argument == "-blockdev").unwrap();
         let backend: serde_json::Value = serde_json::from_str(&line[at + 1]).unwrap();
         let expected = json!({
-            "driver": "nbd", "node-name": "disk0", "export": "disk0", "reconnect-delay": 5, "discard": "unmap",
-            "server": { "type": "unix", "path": "disk/nbd.sock" },
+            "driver": "nbd", "node-name": "disk0", "export": "disk0", "reconnect-delay": 31_536_000,
+            "discard": "unmap", "server": { "type": "unix", "path": "disk/nbd.sock" },
         });
         assert_eq!(backend, expected);
-        assert_eq!(line[at + 3], "virtio-blk-pci,drive=disk0,rerror=stop,werror=stop");
+        assert_eq!(line[at + 3], "virtio-blk-pci,drive=disk0,rerror=enospc,werror=stop");
     }
 }

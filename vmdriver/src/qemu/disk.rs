@@ -218,8 +218,8 @@ fn offer_frozen(
         }
     }
     let changed = match scope {
-        SnapshotScope::Whole => None,
-        SnapshotScope::Changes => frozen.changed(),
+        SnapshotScope::Whole if !sink.continues_disk() => None,
+        SnapshotScope::Whole | SnapshotScope::Changes => frozen.changed(),
     };
     match changed.filter(|_| disk.has_grown()) {
         None => precopy::offer(sink, REGION_DISK, frozen.source(), changed)?,

@@ -32,6 +32,10 @@ pub(super) fn lines(Report { node, detail, now_ms, .. }: &Report) -> Vec<String>
         let snapshots = counted(bad.snapshots.len() as u64, "snapshot needs", "snapshots need");
         lines.push(format!("bad: pack {}: {}; {snapshots} it", bad.id.short(), bad.reason));
     }
+    // With a pin, the loss is among the problems.
+    for lost in node.scrub.lost.iter().filter(|lost| lost.pins.is_empty()) {
+        lines.push(lost.describe());
+    }
     match node.store_format {
         Some(1) => lines.push("store format 1; `snapctl upgrade` moves the cluster to format 2".to_owned()),
         Some(format) if *detail == Detail::Verbose => lines.push(format!("store format {format}")),

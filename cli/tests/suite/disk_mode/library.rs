@@ -5,7 +5,9 @@
 
 mod file_systems;
 mod household;
+mod rot;
 mod space;
+mod years;
 
 use std::fs::{self, File};
 use std::io;
@@ -175,18 +177,22 @@ impl Library {
     /// Compares blocks with their flushed versions. Those in `interrupted` may also have the next one.
     fn compare(&self, blocks: Range<u64>, interrupted: &Range<u64>) {
         let mut client = self.connect();
-        let mut expected = [0; BLOCK as usize];
         for first in blocks.clone().step_by(REQUEST_BLOCKS as usize) {
             let found =
                 client.read(first * BLOCK, ((blocks.end - first).min(REQUEST_BLOCKS) * BLOCK) as usize);
-            for (block, bytes) in (first..).zip(found.unwrap().unwrap().chunks(BLOCK as usize)) {
-                let version = self.versions[block as usize];
-                let is_right = (version..=version + u8::from(interrupted.contains(&block))).any(|version| {
-                    fill(block, version, &mut expected);
-                    bytes == expected
-                });
-                assert!(is_right, "block {block} differs\n{}", self.counter.logs());
-            }
+            self.expect(first, &found.unwrap().unwrap(), interrupted);
+        }
+    }
+
+    fn expect(&self, first: u64, found: &[u8], interrupted: &Range<u64>) {
+        let mut expected = [0; BLOCK as usize];
+        for (block, bytes) in (first..).zip(found.chunks(BLOCK as usize)) {
+            let version = self.versions[block as usize];
+            let is_right = (version..=version + u8::from(interrupted.contains(&block))).any(|version| {
+                fill(block, version, &mut expected);
+                bytes == expected
+            });
+            assert!(is_right, "block {block} differs\n{}", self.counter.logs());
         }
     }
 

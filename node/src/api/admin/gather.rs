@@ -187,6 +187,7 @@ async fn fetch_one(
     let output = GatherOutput {
         snapshot,
         bytes_out: 0,
+        bytes_lost: 0,
         bytes_fetched: 0,
         bytes_resumed: 0,
         liars: Vec::new(),

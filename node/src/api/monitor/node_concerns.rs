@@ -36,6 +36,13 @@ pub(crate) fn node_concerns(
         let what = format!("This node has {}.", counted(bad.len() as u64, "damaged pack", "damaged packs"));
         all.push(fault(&what, format!("pack {} is damaged: {}", pack.id.short(), pack.reason)));
     }
+    // Removing the pins accepts the loss.
+    for lost in state.scrub.lost.lock().iter().filter(|lost| !lost.pins.is_empty()) {
+        all.push(fault(
+            &format!("Some data of {} cannot be read on any node.", lost.service),
+            lost.describe(),
+        ));
+    }
     for detail in state.cluster.duplicate_identities() {
         all.push(fault("Two machines use the same node key.", detail));
     }

@@ -84,6 +84,8 @@ pub struct GatherOutput {
     pub snapshot: SnapshotId,
     /// Bytes of the regions that were written.
     pub bytes_out: u64,
+    /// Those of them that are markers of lost data. The command then exits with 3.
+    pub bytes_lost: u64,
     /// Bytes fetched from other nodes.
     pub bytes_fetched: u64,
     /// Bytes that an interrupted gather had already fetched.
@@ -378,6 +380,7 @@ pub(crate) fn write_regions(
     Ok(GatherOutput {
         snapshot: report.snapshot,
         bytes_out: report.bytes_out,
+        bytes_lost: report.bytes_lost,
         bytes_fetched: 0,
         bytes_resumed: 0,
         liars: Vec::new(),

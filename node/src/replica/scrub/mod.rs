@@ -6,10 +6,11 @@
 //! ```
 //! A scrub runs on a thread of the lowest priority, and holds no lock for longer than it takes to open a file.
 
+mod losses;
 mod status;
 mod timing;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,13 +21,16 @@ use sustain_store::{BadPack, Depth, Pace, Progress, Store, VerifyError, VerifyOp
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::repair::Repairer;
+use super::repair::{RepairError, Repairer};
 use crate::clock::{self, Monotonic};
 use crate::config::ScrubConfig;
 use crate::events::{EventLog, Happening};
 use crate::failure::Failure;
 use crate::limits;
 
+pub use losses::LostData;
+use losses::Survey;
+pub(crate) use losses::pins_of_losses;
 pub use status::ScrubStatus;
 pub(crate) use status::ScrubWatch;
 use timing::{Passes, Retries, rate, wait_ms};
@@ -49,10 +53,12 @@ pub(crate) struct Scrubber {
     pub(crate) cancel: CancellationToken,
 }
 
-/// Starts both tasks. They end when the token is cancelled.
+/// Starts the tasks. They end when the token is cancelled.
 pub(crate) fn start(scrubber: Scrubber, tasks: &TaskTracker) {
     let repairing = scrubber.clone();
     tasks.spawn(async move { repairing.repair().await });
+    let surveying = scrubber.clone();
+    tasks.spawn(async move { surveying.follow_losses().await });
     if scrubber.config.enabled {
         tasks.spawn(async move { scrubber.passes().await });
     }
@@ -150,9 +156,16 @@ impl Scrubber {
     /// Repairs damaged packs, whichever reader found them.
     async fn repair(self) {
         let (mut retries, clock) = (Retries::default(), Monotonic::start());
+        let mut reachable = 0;
         while !self.sleep(limits::SCRUB_MEND_LOOK).await {
+            // A peer that returns may have a good copy, which it keeps only until it has caught up.
+            let count = self.repairer.cluster.peers().iter().filter(|peer| peer.reachable).count();
+            if count > std::mem::replace(&mut reachable, count) {
+                retries.hasten();
+            }
             let bad = self.blocking(|scrubber| scrubber.store.bad_packs()).await;
             let ids: Vec<PackId> = bad.iter().map(|bad| bad.id).collect();
+            self.watch.unrepaired.lock().retain(|pack| ids.contains(pack));
             let due: BTreeSet<PackId> = retries.due(&ids, clock.now_ms()).into_iter().collect();
             for pack in bad.into_iter().filter(|pack| due.contains(&pack.id)) {
                 let id = pack.id;
@@ -164,6 +177,32 @@ impl Scrubber {
                 }
             }
         }
+    }
+
+    /// Keeps the status of lost data current.
+    async fn follow_losses(self) {
+        let mut surveys = BTreeMap::new();
+        while !self.sleep(limits::SCRUB_LOSS_LOOK).await {
+            surveys = self.blocking(|scrubber| scrubber.survey(surveys)).await;
+        }
+    }
+
+    fn survey(&self, mut earlier: BTreeMap<ServiceName, Survey>) -> BTreeMap<ServiceName, Survey> {
+        let mut surveys = BTreeMap::new();
+        let mut lost = Vec::new();
+        for service in self.store.services().unwrap_or_default() {
+            let mut survey = earlier.remove(&service).unwrap_or_default();
+            match survey.renew(&self.store, &service) {
+                Ok(found) => lost.extend(found),
+                Err(failure) => {
+                    tracing::debug!(%service, error = failure.error, "cannot look for lost data");
+                    lost.extend(self.watch.lost.lock().iter().find(|lost| lost.service == service).cloned());
+                }
+            }
+            surveys.insert(service, survey);
+        }
+        *self.watch.lost.lock() = lost;
+        surveys
     }
 
     /// Tries to repair a pack. Returns the problem to report if the repair failed.
@@ -183,6 +222,10 @@ impl Scrubber {
             self.watch.mended.fetch_add(1, Ordering::Relaxed);
             self.events.add(Happening::Mended { service, pack: pack.id, reason: pack.reason });
             return None;
+        }
+        // A slow peer may still supply it.
+        if !matches!(outcome, Err(RepairError::Timeout)) {
+            self.watch.unrepaired.lock().insert(pack.id);
         }
         let cause = outcome
             .err()

@@ -1,9 +1,14 @@
 //! The state of scrubbing, for `snapctl status`.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sustain_proto::PackId;
 use sustain_store::{BadPack, Scrubbed, Store};
+
+use super::losses::LostData;
 
 /// The state of scrubbing in a node's store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +33,9 @@ pub struct ScrubStatus {
     pub bad: Vec<BadPack>,
     /// Packs repaired from peers since the node started.
     pub mended: u64,
+    /// What the newest snapshots have lost, because no node had a good copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<LostData>,
 }
 
 /// The counters that the scrub and repair tasks update.
@@ -36,9 +44,16 @@ pub(crate) struct ScrubWatch {
     pub(super) bytes_total: AtomicU64,
     pub(super) bytes_done: AtomicU64,
     pub(super) mended: AtomicU64,
+    /// The damaged packs that neither a peer nor the archive has supplied.
+    pub(crate) unrepaired: Mutex<BTreeSet<PackId>>,
+    pub(crate) lost: Mutex<Vec<LostData>>,
 }
 
 impl ScrubWatch {
+    pub(crate) fn has_failed_to_repair(&self, packs: &BTreeSet<PackId>) -> bool {
+        self.unrepaired.lock().is_superset(packs)
+    }
+
     pub(crate) fn status(&self, enabled: bool, store: &Store) -> ScrubStatus {
         let Scrubbed { began_ms, full_ms, packs, packs_unchecked } = store.scrubbed();
         ScrubStatus {
@@ -51,6 +66,7 @@ impl ScrubWatch {
             bytes_done: self.bytes_done.load(Ordering::Relaxed),
             bad: store.bad_packs(),
             mended: self.mended.load(Ordering::Relaxed),
+            lost: self.lost.lock().clone(),
         }
     }
 }

@@ -45,6 +45,11 @@ impl Retries {
         bad.iter().filter(is_due).copied().collect()
     }
 
+    /// Makes all repairs due, and begins their backoffs anew.
+    pub(super) fn hasten(&mut self) {
+        self.0.values_mut().for_each(|retry| *retry = (0, millis(limits::SCRUB_MEND_RETRY_MIN) / 2));
+    }
+
     /// Schedules a retry with exponential backoff. Returns whether this was the first failure.
     pub(super) fn failed(&mut self, id: PackId, now_ms: u64) -> bool {
         let first = millis(limits::SCRUB_MEND_RETRY_MIN);
@@ -107,6 +112,8 @@ mod tests {
         }
         assert!(pauses.is_sorted());
         assert_eq!(u128::from(*pauses.last().unwrap()), limits::SCRUB_MEND_RETRY_MAX.as_millis());
+        retries.hasten();
+        assert_eq!(retries.due(&[pack], now_ms), [pack], "a peer has returned");
         assert_eq!(retries.due(&[], now_ms), []);
         assert_eq!(retries.due(&[pack], now_ms), [pack], "it is damaged again");
     }

@@ -51,7 +51,7 @@ impl Gather {
     /// Fetches enough of a snapshot to restore it in `term`, and returns the outcome for the driver.
     async fn run(self, term: Term, snapshot: SnapshotId) -> Command {
         let service = self.service.clone();
-        match self.cluster.gather_to_start(snapshot, self.lazy_regions.clone()).await {
+        match Box::pin(self.cluster.gather_to_start(snapshot, self.lazy_regions.clone())).await {
             Ok(Started { report, remote: None }) => {
                 let bytes_fetched = report.bytes_fetched;
                 self.events.add(Happening::Gathered { service, snapshot, bytes_fetched });

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use crate::clock::millis;
 use crate::config::Network;
 use crate::logic::pacing::PaceSettings;
+use crate::replica::scrub::ScrubWatch;
 
 /// The subdirectory of a service's run directory in which a branch is restored for a merge.
 pub(crate) const MERGE_DIRECTORY: &str = "merge";
@@ -49,6 +50,7 @@ pub(crate) struct VmSettings {
     /// The directory for the VM's disk, sockets and logs.
     pub(crate) run: PathBuf,
     pub(crate) store: Store,
+    pub(crate) scrub: Arc<ScrubWatch>,
     pub(crate) cluster: Cluster,
     pub(crate) runtime: Handle,
     pub(crate) driver: Arc<dyn VmDriver>,

@@ -12,6 +12,7 @@ use sustain_proto::RegionName;
 use sustain_store::{Push, PushError, RegionSource};
 use sustain_vmdriver::SnapshotSink;
 
+use super::healing::Healing;
 use super::revert::Revert;
 use crate::limits;
 
@@ -24,6 +25,7 @@ pub(super) struct Ingest<'a> {
     unsaved: &'a Changes,
     /// The regions that no longer have the parent's contents.
     begun: BTreeSet<RegionName>,
+    healing: Option<&'a Healing>,
 }
 
 impl<'a> Ingest<'a> {
@@ -33,8 +35,18 @@ impl<'a> Ingest<'a> {
         cancelled: &'a AtomicBool,
         revert: Option<&'a Revert>,
         unsaved: &'a Changes,
+        healing: Option<&'a Healing>,
     ) -> Self {
-        Self { push, cancelled, revert, unsaved, begun: BTreeSet::new() }
+        Self { push, cancelled, revert, unsaved, begun: BTreeSet::new(), healing }
+    }
+
+    /// Stores what has not changed in a region, but is missing in the parent.
+    fn mend(&mut self, name: &RegionName, source: &dyn RegionSource) -> Result<(), PushError> {
+        let gaps = self.push.gaps(name);
+        if !gaps.is_empty() {
+            self.push.ingest_changes(name, source, &gaps)?;
+        }
+        self.healing.map_or(Ok(()), |healing| healing.apply(self.push, name, source))
     }
 }
 
@@ -90,7 +102,8 @@ impl SnapshotSink for Ingest<'_> {
         if let Some(region) = self.unsaved.regions.get(name).filter(|_| self.begun.insert(name.clone())) {
             ingest_unsaved(self.push, name, region)?;
         }
-        Ok(self.push.ingest_changes(name, source, ranges)?)
+        self.push.ingest_changes(name, source, ranges)?;
+        Ok(self.mend(name, source)?)
     }
 
     fn grown_region(
@@ -104,7 +117,12 @@ impl SnapshotSink for Ingest<'_> {
         if self.revert.is_some() || has_unsaved {
             return self.region(name, source, None);
         }
-        Ok(self.push.ingest_grown(name, source, changed)?)
+        self.push.ingest_grown(name, source, changed)?;
+        Ok(self.mend(name, source)?)
+    }
+
+    fn continues_disk(&self) -> bool {
+        self.push.continues()
     }
 
     fn is_cancelled(&self) -> bool {

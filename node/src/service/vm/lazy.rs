@@ -8,6 +8,7 @@
 //! therefore move on to those, so that a VM that runs for months keeps no old packs in the store. Any VM reads the
 //! blocks that its disk has evicted in the same way.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
@@ -16,7 +17,7 @@ use sustain_log::Changes;
 use sustain_proto::{RegionName, SnapshotId, chunk_bytes_at};
 use sustain_store::{ChunkRead, ReadError, error_chain};
 use sustain_vmdriver::REGION_DISK;
-use sustain_vmdriver::disk::{BlockSource, ChunkContent, SnapshotBlocks, Unavailable};
+use sustain_vmdriver::disk::{Abandoned, BlockSource, ChunkContent, SnapshotBlocks, Unavailable};
 use tokio::sync::mpsc;
 
 use super::backfill::{Backfill, Peers, Reader, Remainder};
@@ -37,6 +38,9 @@ pub(super) struct Backing {
     regions: Vec<Weak<LazyRegion>>,
     /// The changes that a log has made to the snapshot, until the VM has stored one that includes them.
     pub(super) tail: Option<Changes>,
+    pub(super) abandoned: Arc<Abandoned>,
+    /// Set when a region cannot read a chunk.
+    has_failed: Arc<AtomicBool>,
 }
 
 struct Remote {
@@ -60,7 +64,17 @@ impl Backing {
             bytes_on_demand: 0,
         });
         let generation = base.unwrap_or(snapshot);
-        Self { repairer, snapshot, generation, remote, backfill: None, regions: Vec::new(), tail: None }
+        Self {
+            repairer,
+            snapshot,
+            generation,
+            remote,
+            backfill: None,
+            regions: Vec::new(),
+            tail: None,
+            abandoned: Arc::default(),
+            has_failed: Arc::default(),
+        }
     }
 
     /// The snapshot as it was gathered, if part of it was on peers.
@@ -113,9 +127,13 @@ impl Backing {
         }
         let (repairer, snapshot) = (self.repairer.clone(), self.snapshot);
         let blocks = SnapshotBlocks::of_region(repairer.store.open_snapshot(snapshot)?, name);
-        let repair =
-            move |pack| repairer.pack(snapshot, pack).map_err(|error| Unavailable::new(error_chain(&error)));
-        Ok(blocks.map(|blocks| Arc::new(blocks.mended_by(repair)) as _))
+        let has_failed = self.has_failed.clone();
+        let repair = move |pack| {
+            has_failed.store(true, Ordering::Relaxed);
+            repairer.pack(snapshot, pack).map_err(|error| Unavailable::new(error_chain(&error)))
+        };
+        let abandoned = if name == REGION_DISK { self.abandoned.clone() } else { Arc::default() };
+        Ok(blocks.map(|blocks| Arc::new(blocks.mended_by(repair).without(abandoned)) as _))
     }
 
     /// Starts to fetch what is still on peers. The VM has resumed.
@@ -160,8 +178,23 @@ impl Backing {
         if generation == self.generation && !had_tail && !self.remote.as_ref().is_some_and(is_outdated) {
             return;
         }
-        (self.snapshot, self.generation) = (snapshot, generation);
-        if is_complete {
+        self.move_to(snapshot, generation);
+    }
+
+    /// Moves the regions to the VM's newest snapshot, if a read of an older one has failed.
+    pub(super) fn leave_damage(&mut self, newest: SnapshotId) {
+        if self.has_failed.swap(false, Ordering::Relaxed) && self.tail.is_none() {
+            if let Ok((manifest, _)) = self.repairer.store.manifest(newest) {
+                self.move_to(newest, manifest.base().unwrap_or(newest));
+            }
+        }
+    }
+
+    /// Moves the regions to a snapshot of the VM, which has this base.
+    pub(super) fn move_to(&mut self, snapshot: SnapshotId, generation: SnapshotId) {
+        self.snapshot = snapshot;
+        self.generation = generation;
+        if self.remainder().is_none() {
             (self.remote, self.backfill) = (None, None);
         }
         if let Err(error) = self.reopen() {
@@ -235,6 +268,10 @@ impl BlockSource for LazyRegion {
         let source = self.source.read().clone();
         source.is_quick(chunk)
     }
+
+    fn may_be_lost(&self, chunk: u64) -> bool {
+        self.source.read().may_be_lost(chunk)
+    }
 }
 
 /// A region of a snapshot of which some packs are on peers.
@@ -304,6 +341,10 @@ impl BlockSource for RemoteBlocks {
 
     fn next_data(&self, chunk: u64) -> u64 {
         self.reader.chunks_from(&self.region, chunk).next().map_or(u64::MAX, |(position, _)| position)
+    }
+
+    fn may_be_lost(&self, chunk: u64) -> bool {
+        self.reader.may_be_lost(&self.region, chunk)
     }
 }
 

@@ -8,6 +8,7 @@ mod cancel;
 mod errand;
 mod errors;
 mod generation;
+mod healing;
 mod hot;
 mod ingest;
 mod lazy;

@@ -273,9 +273,17 @@ pub(crate) fn begin_push(
     request: &PushRequest,
     patience: Duration,
 ) -> Result<Push, PushError> {
+    unless_busy(patience, || store.begin_push(request.clone()))
+}
+
+/// Repeats the start of a push for up to `patience` while the store is busy.
+pub(super) fn unless_busy(
+    patience: Duration,
+    begin: impl Fn() -> Result<Push, PushError>,
+) -> Result<Push, PushError> {
     let began = Instant::now();
     loop {
-        match store.begin_push(request.clone()) {
+        match begin() {
             Err(PushError::Busy { .. }) if began.elapsed() < patience => thread::sleep(limits::BUSY_PAUSE),
             outcome => return outcome,
         }

@@ -155,4 +155,8 @@ impl BlockSource for ChangedBlocks {
     fn is_quick(&self, chunk: u64) -> bool {
         self.snapshot.is_quick(chunk)
     }
+
+    fn may_be_lost(&self, chunk: u64) -> bool {
+        self.snapshot.may_be_lost(chunk)
+    }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
+use sustain_proto::internal::LostChunks;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{RegionName, SnapshotId};
 use sustain_store::{ChunkRead, Push, PushError, ReadError, RegionSource, SnapshotReader, Store};
@@ -27,6 +28,10 @@ impl Revert {
     /// The number of the old snapshot.
     pub(super) fn old_seq(&self) -> u64 {
         self.old.manifest().seq
+    }
+
+    pub(super) const fn lost_chunks(&self) -> Option<&LostChunks> {
+        self.old.lost_chunks()
     }
 
     /// Gives a region of the push its old contents, unless it is in `done`.

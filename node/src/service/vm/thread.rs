@@ -551,6 +551,7 @@ impl Worker {
         let settings = SnapshotSettings {
             service,
             store,
+            scrub: self.settings.scrub.clone(),
             pace,
             signals: self.signals.clone(),
             stager: Arc::new(stager),
@@ -654,6 +655,7 @@ impl Worker {
         running.finish_rebase(&mut reports);
         running.collect_if_due(&mut reports);
         running.step_key_if_due(&mut reports);
+        running.mend_if_due();
         running.evict_if_due();
         running.limit_writes();
         if running.is_snapshot_due(&mut reports) {

@@ -1,6 +1,7 @@
 //! Compares two snapshots of a service page by page, and attributes changes in ext4 file systems to files.
 
 mod files;
+mod owners;
 mod pages;
 mod partitions;
 mod paths;
@@ -16,6 +17,7 @@ use sustain_store::{Progress, ReadError, SnapshotReader};
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::files::map as fuzz_map;
 pub use self::files::{FileChange, FileKind, FilesDiff};
+pub use self::owners::files_at;
 use self::pages::Side;
 pub use self::partitions::PartitionDiff;
 #[cfg(any(test, feature = "testing"))]

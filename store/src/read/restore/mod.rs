@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::Serialize;
+use sustain_proto::internal::{LostChunks, SECTOR_BYTES, markers};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, PackId, PackRef, Region, RegionName, SnapshotId};
 
@@ -41,6 +42,8 @@ pub struct RestoreReport {
     pub bytes_written: u64,
     /// The number of chunks written.
     pub chunks: u64,
+    /// The number of bytes written that are markers of lost data.
+    pub bytes_lost: u64,
 }
 
 /// An error from a restore.
@@ -109,6 +112,8 @@ struct Restore<'a> {
     files: Vec<Option<File>>,
     chunks: AtomicU64,
     written: AtomicU64,
+    lost_chunks: Option<&'a LostChunks>,
+    lost: AtomicU64,
     progress: &'a dyn Progress,
     cache: &'a BlockCache,
 }
@@ -194,7 +199,10 @@ fn run_restore(
     progress.total(bytes.sum::<Result<u64, ReadError>>()?);
     // The cache is private, so that what is on disk is verified, and its memory is released afterwards.
     let (chunks, written, cache) = (AtomicU64::new(0), AtomicU64::new(0), &BlockCache::sequential());
-    let restore = Restore { view, files, chunks, written, progress, cache };
+    let listed = LostChunks::of(&view.snapshot.manifest);
+    let lost_chunks = listed.as_ref();
+    let restore =
+        Restore { view, files, chunks, written, lost_chunks, lost: AtomicU64::new(0), progress, cache };
     restore.run(&wanted, wait)?;
     for (number, device) in devices.into_iter().enumerate() {
         let Some(device) = device else { continue };
@@ -209,6 +217,7 @@ fn run_restore(
         bytes_out: view.snapshot.manifest.bytes(),
         bytes_written: restore.written.into_inner(),
         chunks: restore.chunks.into_inner(),
+        bytes_lost: restore.lost.into_inner(),
     })
 }
 
@@ -258,7 +267,8 @@ impl Restore<'_> {
         }
         device::zero_range(device, end..*bytes, self.progress)?;
         let files = (0..region).map(|_| None).chain([Some(device.try_clone()?)]).collect();
-        let pass = Restore { files, chunks: AtomicU64::new(0), written: AtomicU64::new(0), ..*self };
+        let [chunks, written, lost] = [0; 3].map(AtomicU64::new);
+        let pass = Restore { files, chunks, written, lost, ..*self };
         pass.run(&[region], &|| false).map_err(|error| match error {
             RestoreError::Target { source, .. } => source,
             error => std::io::Error::other(error_chain(&error)),
@@ -351,6 +361,9 @@ impl Restore<'_> {
             if let Some(file) = file {
                 file.write_all_at(plain, position * CHUNK_BYTES as u64)
                     .map_err(|source| RestoreError::Target { region: name.clone(), source })?;
+            }
+            if self.lost_chunks.is_some_and(|lost| lost.contains(name, position)) {
+                self.lost.fetch_add((markers(0, plain).count() * SECTOR_BYTES) as u64, Ordering::Relaxed);
             }
             (chunks, bytes) = (chunks + 1, bytes + plain.len() as u64);
         }

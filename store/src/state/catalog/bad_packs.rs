@@ -9,7 +9,7 @@ use super::Catalog;
 use super::commit::Commit;
 use super::paging::lose;
 use super::view::{Snapshot, State};
-use crate::error::{Fault, error_chain};
+use crate::error::{Fault, ReadError, error_chain};
 use crate::state::journal::contents::Changes;
 use crate::state::packs::quarantine;
 use crate::sys::layout::Layout;
@@ -52,10 +52,27 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
     Ok(known.is_some() || is_lacking(&catalog.cached_state()))
 }
 
+/// The pack whose damage has made a read fail, if that was the cause.
+#[must_use]
+pub fn damaged_pack(error: &ReadError) -> Option<PackId> {
+    match error {
+        ReadError::Fault(fault) => unreadable_pack(fault),
+        _ => None,
+    }
+}
+
+fn unreadable_pack(fault: &Fault) -> Option<PackId> {
+    match fault {
+        Fault::Damaged { path, .. } | Fault::Disk { path, .. } if fault.is_unreadable() => {
+            Layout::pack_of(path)
+        }
+        _ => None,
+    }
+}
+
 /// Quarantines the pack that a failed read found damaged, so that no push relies on it.
 pub(crate) fn quarantine_found(catalog: &Catalog, fault: &Fault) {
-    let Fault::Damaged { path, .. } = fault else { return };
-    let Some(id) = Layout::pack_of(path) else { return };
+    let Some(id) = unreadable_pack(fault) else { return };
     if let Err(error) = set_aside_if_damaged(catalog, id) {
         tracing::warn!(pack = %id, error = error_chain(&error), "cannot quarantine a damaged pack");
     }

@@ -11,9 +11,10 @@ use crate::format::node::WIDTH;
 use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::read::chunk_reader::{ChunkReader, Chunks, Location};
-use crate::sys::progress::Progress;
+use crate::sys::progress::{NoProgress, Progress};
 use crate::write::error::PushError;
 use crate::write::ingest::{Tools, Window};
+use crate::write::salvage::Salvage;
 use crate::write::source::{ChunkSource, check_cancelled};
 
 /// The settings of a compaction.
@@ -25,6 +26,8 @@ pub(crate) struct Compaction<'a> {
     /// Reads the old base's chunks.
     pub(crate) from: Chunks<'a>,
     pub(crate) progress: &'a dyn Progress,
+    /// Set if chunks of damaged packs may be left out.
+    pub(crate) salvage: Option<&'a Salvage>,
 }
 
 /// The work that a sweep may still do.
@@ -38,6 +41,7 @@ struct Moves<'a> {
     from: Chunks<'a>,
     region: &'a RegionName,
     progress: &'a dyn Progress,
+    salvage: Option<&'a Salvage>,
     chunks: Vec<(u64, Location)>,
     bytes: u64,
 }
@@ -53,7 +57,13 @@ impl ChunkSource for Moves<'_> {
         check_cancelled(self.progress, self.region)?;
         let found = self.chunks.binary_search_by_key(&position, |(position, _)| *position);
         let (_, at) = self.chunks[found.map_err(|_| PushError::Broken)?];
-        let read = reader.chunk(self.from, at)?;
+        let read = match (reader.chunk(self.from, at), self.salvage) {
+            (Err(error), Some(salvage)) => {
+                salvage.tolerate(self.region, position, error)?;
+                return Ok(None);
+            }
+            (read, _) => read?,
+        };
         if read.len() != plain.len() {
             return Err(PushError::Broken);
         }
@@ -100,6 +110,22 @@ impl TreeWriter {
         self.sweep_all(tools, regions, Budget { leaves: u64::MAX, bytes: u64::MAX }, settings)
     }
 
+    /// Empties the damaged packs. The positions whose chunks are unreadable become zero.
+    pub(crate) fn evacuate(
+        &mut self,
+        tools: &mut Tools,
+        regions: &[Region],
+        from: Chunks<'_>,
+        salvage: &Salvage,
+    ) -> Result<(), PushError> {
+        self.list.choose_these(&salvage.packs, self.first_own)?;
+        let keeps = &|_, _| true;
+        let settings =
+            Compaction { keeps, is_thorough: true, from, progress: &NoProgress, salvage: Some(salvage) };
+        self.sweep_all(tools, regions, Budget { leaves: u64::MAX, bytes: u64::MAX }, settings)?;
+        if self.list.victim_bytes() == 0 { Ok(()) } else { Err(PushError::Broken) }
+    }
+
     /// Sweeps the leaves from the cursor on, until the chosen packs are empty or the budget is spent.
     fn sweep_all(
         &mut self,
@@ -131,10 +157,10 @@ impl TreeWriter {
         region: &Region,
         leaves: std::ops::Range<u64>,
         budget: &mut Budget,
-        Compaction { from, progress, .. }: Compaction<'_>,
+        Compaction { from, progress, salvage, .. }: Compaction<'_>,
     ) -> Result<Option<u64>, PushError> {
         let name = &region.name;
-        let mut moves = Moves { from, region: name, progress, chunks: Vec::new(), bytes: 0 };
+        let mut moves = Moves { from, region: name, progress, salvage, chunks: Vec::new(), bytes: 0 };
         let mut next = leaves.start;
         let end = loop {
             if self.list.victim_bytes() <= moves.bytes || budget.leaves == 0 || budget.bytes == 0 {

@@ -217,6 +217,22 @@ impl ListEditor {
         Ok(())
     }
 
+    /// Chooses those of these packs to empty that are numbered below `end`.
+    pub(crate) fn choose_these(&mut self, packs: &BTreeSet<PackId>, end: u64) -> Result<(), Fault> {
+        let is_chosen = |listed: &&ListedPack| listed.number < end && packs.contains(&listed.pack.id);
+        let mut victims: Vec<ListedPack> = self.direct.iter().filter(is_chosen).copied().collect();
+        for page in &self.pages {
+            let stored = match page {
+                Page::Stored(page, _) => &self.catalog.pack_store.page(page)?.packs,
+                Page::Edited(packs) => packs,
+            };
+            victims.extend(stored.iter().filter(is_chosen));
+        }
+        self.victim_bytes = victims.iter().map(|listed| listed.live_bytes).sum();
+        self.victims = victims.iter().map(|listed| listed.number).collect();
+        Ok(())
+    }
+
     pub(crate) fn is_victim(&self, chunk: &PlacedChunk) -> bool {
         self.victims.contains(&chunk.pack)
     }

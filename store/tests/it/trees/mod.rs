@@ -5,6 +5,7 @@ mod costs;
 mod large;
 mod model;
 mod remote;
+mod salvage;
 mod sharing;
 mod staying;
 

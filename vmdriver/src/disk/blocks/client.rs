@@ -72,6 +72,15 @@ impl Client {
         }
     }
 
+    fn ask_number(&self, request: wire::Request) -> Result<u64, Unavailable> {
+        self.connected(|stream| {
+            stream.write_all(&request.encode())?;
+            self.wait_for_reply(stream)?;
+            let mut number = [0; 8];
+            stream.read_exact(&mut number).map(|()| u64::from_le_bytes(number))
+        })
+    }
+
     fn wait_for_reply(&self, stream: &UnixStream) -> io::Result<()> {
         let since = Instant::now();
         loop {
@@ -118,12 +127,10 @@ impl Supplier for Client {
     }
 
     fn first_data(&self, chunk: u64) -> u64 {
-        let answer = self.connected(|stream| {
-            stream.write_all(&wire::Request { chunk, kind: Kind::NextData }.encode())?;
-            self.wait_for_reply(stream)?;
-            let mut next = [0; 8];
-            stream.read_exact(&mut next).map(|()| u64::from_le_bytes(next))
-        });
-        answer.unwrap_or(chunk)
+        self.ask_number(wire::Request { chunk, kind: Kind::NextData }).unwrap_or(chunk)
+    }
+
+    fn is_lossy(&self, chunk: u64) -> Result<bool, Unavailable> {
+        Ok(self.ask_number(wire::Request { chunk, kind: Kind::MayBeLost })? != 0)
     }
 }

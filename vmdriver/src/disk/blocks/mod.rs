@@ -4,12 +4,14 @@
 //! node: BlockSource ── Server ══ Unix socket ══ Client ── Fetcher (disk server)
 //! ```
 
+mod abandoned;
 mod client;
 mod newest;
 mod server;
 mod snapshot;
 mod wire;
 
+pub use abandoned::Abandoned;
 pub(crate) use client::Client;
 pub(crate) use newest::Newest;
 pub(crate) use server::Server;

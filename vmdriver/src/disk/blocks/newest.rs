@@ -83,4 +83,8 @@ impl BlockSource for Newest {
     fn is_quick(&self, chunk: u64) -> bool {
         self.source().is_ok_and(|source| source.is_quick(chunk))
     }
+
+    fn may_be_lost(&self, chunk: u64) -> bool {
+        self.source().is_ok_and(|source| source.may_be_lost(chunk))
+    }
 }

@@ -45,6 +45,10 @@ fn serve(mut stream: UnixStream, source: &dyn BlockSource, stop: &AtomicBool) ->
             stream.write_all(&source.next_data(chunk).to_le_bytes())?;
             continue;
         }
+        if kind == Kind::MayBeLost {
+            stream.write_all(&u64::from(source.may_be_lost(chunk)).to_le_bytes())?;
+            continue;
+        }
         let need = if kind == Kind::Prefetch { Need::Prefetch } else { Need::Demand };
         let (result, bytes) = match chunk_bytes(chunk, source.bytes()) {
             Some(bytes) => (source.supply(chunk, need, &mut buffer[..bytes]), bytes),

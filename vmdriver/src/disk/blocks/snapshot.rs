@@ -2,12 +2,14 @@
 
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sustain_proto::{PackId, RegionName};
-use sustain_store::internal::is_read_alone;
+use sustain_store::internal::{damaged_pack, is_read_alone};
 use sustain_store::{ChunkRead, ReadError, SnapshotReader};
 
+use super::Abandoned;
 use crate::driver::{BlockSource, ChunkContent, REGION_DISK, Unavailable};
 
 /// Refetches an unreadable pack.
@@ -20,6 +22,7 @@ pub struct SnapshotBlocks {
     bytes: u64,
     /// Locked so that one pack is repaired at a time.
     repair: Option<Mutex<Box<Repair>>>,
+    abandoned: Arc<Abandoned>,
 }
 
 impl fmt::Debug for SnapshotBlocks {
@@ -43,7 +46,13 @@ impl SnapshotBlocks {
     #[must_use]
     pub fn of_region(reader: SnapshotReader, name: &str) -> Option<Self> {
         let region = reader.regions().iter().find(|region| region.name.as_str() == name)?.clone();
-        Some(Self { reader, region: region.name, bytes: region.bytes, repair: None })
+        Some(Self {
+            reader,
+            region: region.name,
+            bytes: region.bytes,
+            repair: None,
+            abandoned: Arc::default(),
+        })
     }
 
     /// Sets a function that repairs a missing or corrupt pack. If it succeeds, the read is retried.
@@ -55,11 +64,21 @@ impl SnapshotBlocks {
         Self { repair: Some(Mutex::new(Box::new(repair))), ..self }
     }
 
+    /// Sets the packs whose unreadable chunks are read as markers.
+    #[must_use]
+    pub fn without(self, abandoned: Arc<Abandoned>) -> Self {
+        Self { abandoned, ..self }
+    }
+
     fn read(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, ReadError> {
-        Ok(match self.reader.read_chunk(&self.region, chunk, buffer)? {
-            ChunkRead::Data => ChunkContent::Data,
-            ChunkRead::Zero => ChunkContent::Zero,
-        })
+        match self.reader.read_chunk(&self.region, chunk, buffer) {
+            Ok(ChunkRead::Data) => Ok(ChunkContent::Data),
+            Ok(ChunkRead::Zero) => Ok(ChunkContent::Zero),
+            Err(error) => match damaged_pack(&error) {
+                Some(pack) if self.abandoned.mark(pack, chunk, buffer) => Ok(ChunkContent::Data),
+                _ => Err(error),
+            },
+        }
     }
 }
 
@@ -91,6 +110,10 @@ impl BlockSource for SnapshotBlocks {
 
     fn is_quick(&self, chunk: u64) -> bool {
         is_read_alone(&self.reader, &self.region, chunk)
+    }
+
+    fn may_be_lost(&self, chunk: u64) -> bool {
+        self.reader.may_be_lost(&self.region, chunk) || self.abandoned.has_marked(chunk)
     }
 }
 

@@ -3,9 +3,10 @@
 //!
 //! ```text
 //! both, first:  8 bytes, magic and version
-//! request:      u8 kind (0 demand · 1 prefetch · 2 next data) · u64 chunk number
+//! request:      u8 kind (0 demand · 1 prefetch · 2 next data · 3 may be lost) · u64 chunk number
 //! reply:        u8 kind (0 zeros · 1 data · 2 unavailable · 3 later · 4 quick data) · u32 length · data or reason
 //! to next data: u64 chunk number
+//! to may be lost: u64, 0 or 1
 //! ```
 //! Numbers are little endian.
 
@@ -14,7 +15,7 @@ use crate::driver::Unavailable;
 use crate::limits::BLOCK_REASON_BYTES_MAX;
 
 /// The first message from each side: a magic number and the version.
-pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x04";
+pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x05";
 pub(crate) const REQUEST_BYTES: usize = 9;
 pub(crate) const REPLY_HEAD_BYTES: usize = 5;
 
@@ -30,6 +31,7 @@ pub(crate) enum Kind {
     Demand = 0,
     Prefetch = 1,
     NextData = 2,
+    MayBeLost = 3,
 }
 
 /// A request about one chunk.
@@ -47,7 +49,7 @@ impl Request {
     }
 
     pub(crate) fn decode([kind, chunk @ ..]: [u8; REQUEST_BYTES]) -> Option<Self> {
-        let kind = *[Kind::Demand, Kind::Prefetch, Kind::NextData].get(usize::from(kind))?;
+        let kind = *[Kind::Demand, Kind::Prefetch, Kind::NextData, Kind::MayBeLost].get(usize::from(kind))?;
         Some(Self { chunk: u64::from_le_bytes(chunk), kind })
     }
 }
@@ -107,7 +109,7 @@ mod tests {
         let request = Request { chunk: 0x0102, kind: Kind::Prefetch };
         assert_eq!(request.encode(), [1, 2, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Request::decode(request.encode()), Some(request));
-        assert_eq!(Request::decode([3; REQUEST_BYTES]), None);
+        assert_eq!(Request::decode([4; REQUEST_BYTES]), None);
         assert_eq!(reply(Err(Unavailable::new("gone")), b"abc"), b"\x02\x04\0\0\0gone");
     }
 

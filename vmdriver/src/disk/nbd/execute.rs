@@ -105,7 +105,7 @@ fn read_in_chunks(job: &Job, replies: &Replies, volume: &Volume) -> io::Result<(
     while at < end {
         let extents = match volume.extents(at..end, NBD_EXTENTS_MAX) {
             Ok(extents) => extents,
-            Err(error) => return replies.send(&[&reply::error(cookie, log(&error, job))]),
+            Err(error) => return replies.send(&[&reply::error(cookie, postpone(&error, job))]),
         };
         for extent in extents {
             let stop = at + extent.bytes;
@@ -117,8 +117,8 @@ fn read_in_chunks(job: &Job, replies: &Replies, volume: &Volume) -> io::Result<(
             while at < stop {
                 let bytes = (stop - at).min(NBD_REPLY_BYTES_MAX as u64) as usize;
                 buffer.resize(bytes, 0);
-                if let Err(error) = volume.read(at, &mut buffer) {
-                    return replies.send(&[&reply::error(cookie, log(&error, job))]);
+                if let Err(error) = read(job, volume, at, &mut buffer) {
+                    return replies.send(&[&reply::error(cookie, error)]);
                 }
                 let head = reply::data_head(cookie, at + bytes as u64 == end, at, bytes);
                 replies.send(&[&head, &buffer])?;
@@ -131,8 +131,8 @@ fn read_in_chunks(job: &Job, replies: &Replies, volume: &Volume) -> io::Result<(
 
 fn read_at_once(job: &Job, replies: &Replies, volume: &Volume, session: Session) -> io::Result<()> {
     let mut buffer = vec![0; job.request.bytes as usize];
-    if let Err(error) = volume.read(job.request.offset, &mut buffer) {
-        return refuse(job, replies, session, log(&error, job));
+    if let Err(error) = read(job, volume, job.request.offset, &mut buffer) {
+        return refuse(job, replies, session, error);
     }
     let cookie = job.request.cookie;
     let head = if session.structured {
@@ -141,6 +141,21 @@ fn read_at_once(job: &Job, replies: &Replies, volume: &Volume, session: Session)
         reply::simple(cookie, None)
     };
     replies.send(&[&head, &buffer])
+}
+
+/// Fills the buffer. Only lost data is an I/O error, which QEMU passes to the guest.
+fn read(job: &Job, volume: &Volume, offset: u64, buffer: &mut [u8]) -> Result<(), Errno> {
+    match volume.read(offset, buffer).and_then(|()| volume.has_lost(offset, buffer)) {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(Errno::Io),
+        Err(error) => Err(postpone(&error, job)),
+    }
+}
+
+/// Logs the failure of a read, and returns the only error for which QEMU pauses the guest and repeats the read.
+fn postpone(error: &io::Error, job: &Job) -> Errno {
+    log(error, job);
+    Errno::NoSpace
 }
 
 /// Logs an error and maps it to an NBD error number.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use sustain_proto::internal::markers;
 use sustain_proto::is_zero;
 use sustain_proto::limits::CHUNK_BYTES;
 
@@ -47,6 +48,9 @@ pub(crate) trait Supplier: Send + Sync {
 
     /// See [`BlockSource::next_data`].
     fn first_data(&self, chunk: u64) -> u64;
+
+    /// See [`BlockSource::may_be_lost`].
+    fn is_lossy(&self, chunk: u64) -> Result<bool, Unavailable>;
 }
 
 impl<T: BlockSource + ?Sized> Supplier for T {
@@ -67,6 +71,10 @@ impl<T: BlockSource + ?Sized> Supplier for T {
     fn first_data(&self, chunk: u64) -> u64 {
         self.next_data(chunk)
     }
+
+    fn is_lossy(&self, chunk: u64) -> Result<bool, Unavailable> {
+        Ok(self.may_be_lost(chunk))
+    }
 }
 
 /// A chunk that has been fetched.
@@ -78,6 +86,11 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
+    /// Whether it may be healed in a later snapshot, so that no cache may keep it.
+    pub(super) fn has_markers(&self) -> bool {
+        self.bytes.as_ref().is_some_and(|bytes| markers(0, bytes).next().is_some())
+    }
+
     /// Fills a part of the chunk, which begins at this offset of the disk.
     pub(super) fn read(&self, offset: u64, part: &mut [u8]) {
         match &self.bytes {
@@ -156,6 +169,9 @@ impl State {
     }
 
     fn remember(&mut self, number: u64, chunk: Arc<Chunk>) {
+        if chunk.has_markers() {
+            return;
+        }
         self.recent.insert(number, chunk);
         self.order.push_back(number);
         if self.order.len() > RECENT_CHUNKS_MAX {
@@ -195,6 +211,16 @@ impl Fetcher {
     /// See [`BlockSource::next_data`].
     pub(super) fn next_data(&self, chunk: u64) -> u64 {
         self.source.first_data(chunk)
+    }
+
+    /// Whether bytes that were read at this offset include a lost sector.
+    pub(super) fn has_lost(&self, offset: u64, bytes: &[u8]) -> io::Result<bool> {
+        for (at, _) in markers(offset, bytes) {
+            if self.source.is_lossy(at / CHUNK).map_err(io::Error::other)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Ensures that later reads get no chunk whose fetch has already begun.

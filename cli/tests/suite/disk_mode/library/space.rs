@@ -139,6 +139,24 @@ fn guest_is_safe_again_once_its_data_fit_on_the_standby_that_has_filled_up() {
     });
 }
 
+/// Regression test: `gc` waited for a durable snapshot, for which the only standby had no room.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_is_safe_again_after_its_only_standby_has_filled_up() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[900, 120], "disk");
+        library.counter.kill(1);
+        library.write_mib(0..160);
+        library.restart(1);
+        library.wait_for_report(0, "its disk is full");
+        library.delete_mib(0..152);
+        library.collect();
+        library.wait_until_pcs_are_safe();
+        library.run(&["move", SERVICE, "node-2"]);
+        library.compare(blocks(0..160), &(0..0));
+    });
+}
+
 /// Another program takes the standby's reserve too, so that it cannot even record a catalog.
 #[test]
 #[ignore = "make test-library runs it"]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::internal::describe_markers;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at};
 use sustain_store::{SnapshotReader, Store};
@@ -97,6 +98,13 @@ fn send(
             positions.map(move |position| (index, position, chunk_bytes_at(region.bytes, position)))
         })
     };
+    let mut warnings = Vec::from_iter(warning);
+    if reader.lost_chunks().is_some_and(|lost| call.regions.contains(&lost.region)) {
+        let lost = reader.lost_ranges().map_err(|error| Failure::of(&error, error.kind()))?;
+        if !lost.is_empty() {
+            warnings.push(describe_markers(lost.iter().map(|lost| lost.bytes.end - lost.bytes.start).sum()));
+        }
+    }
     let all = reader.regions().iter().map(|region| region.name.clone());
     let exported = Exported {
         snapshot,
@@ -105,7 +113,7 @@ fn send(
         region_bytes: regions.iter().map(|region| region.bytes).collect(),
         data_bytes: chunks().map(|(_, _, bytes)| bytes as u64).sum(),
         other_regions: all.filter(|name| !call.regions.contains(name)).collect(),
-        warning,
+        warning: warnings.into_iter().reduce(|first, next| format!("{first}; {next}")),
     };
     sink(ExportEvent::Opened(exported), &[])?;
     let mut buffer = vec![0; CHUNK_BYTES];

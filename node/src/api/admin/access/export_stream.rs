@@ -63,7 +63,7 @@ pub struct Exported {
     pub data_bytes: u64,
     /// The regions that were not requested.
     pub other_regions: Vec<RegionName>,
-    /// A message if `latest` was requested, but this snapshot may lack recent writes. The command then exits with 3.
+    /// A message if the snapshot has lost data, or may lack recent writes of `latest`. The command then exits with 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::Stager;
 use crate::limits;
 use crate::logic::pacing::PaceSettings;
+use crate::replica::scrub::ScrubWatch;
 use crate::service::vm::messages::VmReport;
 use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
 
@@ -91,6 +92,7 @@ impl Vm for Memory {
 struct Fixture {
     directory: tempfile::TempDir,
     store: Store,
+    scrub: Arc<ScrubWatch>,
     interrupted: Arc<AtomicBool>,
     peers: Arc<Peers>,
     step_bytes: usize,
@@ -126,7 +128,14 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
         let store = Store::open(&directory.path().join("store"), options).unwrap();
-        Self { directory, store, interrupted: Arc::default(), peers: Arc::default(), step_bytes: 4_096 }
+        Self {
+            directory,
+            store,
+            scrub: Arc::default(),
+            interrupted: Arc::default(),
+            peers: Arc::default(),
+            step_bytes: 4_096,
+        }
     }
 
     fn running(&self, bytes: usize, rebase_after: u32) -> Running {
@@ -157,6 +166,7 @@ impl Fixture {
             awaits_probe: false,
             service,
             store: self.store.clone(),
+            scrub: self.scrub.clone(),
             pace: PaceSettings { interval_ms: 1, idle_interval_ms: 1, sees_all_traffic: true },
             signals: Arc::default(),
             stager: self.peers.clone(),
@@ -483,7 +493,7 @@ fn stepping_down_interrupts_the_commit_of_a_rebase() {
 
 /// One rotten pack of a large base once made the next snapshot a whole new base, before the repair had begun.
 #[test]
-fn a_damaged_parent_is_awaited_for_a_time_that_follows_its_size() {
+fn a_damaged_parent_is_awaited_until_its_repair_fails() {
     let fixture = Fixture::new();
     let mut running = fixture.running(4 << 20, 100);
     let base = fixture.save(&mut running).unwrap();
@@ -500,7 +510,11 @@ fn a_damaged_parent_is_awaited_for_a_time_that_follows_its_size() {
     };
     rot();
     let later_ms = 1 << 40;
-    assert_eq!([0, 9, 10].map(|ms| running.awaits_repair(later_ms + ms)), [true, true, false]);
+    let waits = [0, 119_999, 120_000].map(|ms| running.awaits_repair(later_ms + ms));
+    assert_eq!(waits, [true, true, false]);
+    fixture.scrub.unrepaired.lock().insert(pack.id);
+    assert!(!running.awaits_repair(later_ms));
+    fixture.scrub.unrepaired.lock().clear();
     assert!(fixture.save(&mut running).unwrap_err().contains("still being fetched"));
 
     let mut receiver = fixture.store.receive_pack(pack.id, pack.bytes).unwrap();

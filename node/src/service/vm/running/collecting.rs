@@ -69,7 +69,7 @@ impl Collecting {
 }
 
 impl Running {
-    /// Takes a snapshot, and frees all that is unused once that snapshot is durable.
+    /// Takes a snapshot, and frees all that is unused once that snapshot is durable, or no peer can store it.
     pub(in crate::service::vm) fn collect(&mut self, answer: CollectionAnswer) {
         let since_ms = self.clock.now_ms();
         self.collecting.request = Some(Request { seq: None, since_ms, answer });
@@ -113,9 +113,14 @@ impl Running {
         let is_stuck = self.is_failing || self.settings.awaits_probe || !self.settings.signals.has_peers();
         if let Some(durable) = durable.filter(|info| seq.is_some_and(|seq| info.seq >= seq)) {
             self.start_rebase(Some(durable.id), Occasion::Collection, reports);
-        } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX {
-            let why = "no new snapshot becomes durable, so the older ones are kept";
-            self.collecting.conclude(now_ms, Err(why.to_owned()));
+        } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX && !self.logging.is_saving() {
+            if !self.is_failing && seq.is_some_and(|seq| self.seq >= seq) {
+                // A full standby may lack the room for anything but the result. The newest durable snapshot stays.
+                self.start_rebase(self.parent, Occasion::Collection, reports);
+            } else {
+                let why = "no new snapshot can be taken, so the older ones are kept";
+                self.collecting.conclude(now_ms, Err(why.to_owned()));
+            }
         }
     }
 

@@ -374,6 +374,9 @@ impl Running {
         if self.awaits_parent(begun_ms) {
             return Err(StillFetching { seq: self.seq }.into());
         }
+        if self.needs_mending() {
+            return Ok(false);
+        }
         let (log, request) = (self.settings.signals.log.clone(), self.push_request());
         let snapshot = Held { term: self.term, seq: self.next_seq() };
         // Published before the pause, because work from now on may miss this snapshot.

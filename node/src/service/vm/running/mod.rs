@@ -2,6 +2,7 @@
 
 mod collecting;
 mod coverage;
+mod damage;
 mod evicting;
 mod key_steps;
 mod leaving;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin, VersionedManifest};
+use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::internal::Capabilities;
 use sustain_store::{
     Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
@@ -28,8 +29,8 @@ use sustain_vmdriver::{
 
 use self::collecting::Collecting;
 use self::coverage::{Coverage, WriteBack};
+use self::damage::Damage;
 pub(super) use self::evicting::Evicting;
-use self::evicting::space_of;
 use self::leaving::Leaving;
 use self::logging::Logging;
 use self::read_back::ReadBack;
@@ -51,6 +52,7 @@ use crate::logic::Input;
 use crate::logic::cpu::DemandMeter;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use crate::logic::throttle::Throttle;
+use crate::replica::scrub::ScrubWatch;
 use crate::service::output::{Signals, TrialHold};
 use crate::service::types::{Symptom, VmSettings};
 
@@ -61,6 +63,7 @@ const PACE_REPORT_MS: u64 = 250;
 pub(super) struct SnapshotSettings {
     pub(super) service: ServiceName,
     pub(super) store: Store,
+    pub(super) scrub: Arc<ScrubWatch>,
     /// The pace when the VM starts.
     pub(super) pace: PaceSettings,
     pub(super) signals: Arc<Signals>,
@@ -162,8 +165,7 @@ pub(super) struct Running {
     generation: Generation,
     /// Consecutive snapshots that were skipped because the VM or the store was busy.
     skipped: u64,
-    /// When the parent was found to have lost a pack.
-    damaged_ms: Option<u64>,
+    damage: Damage,
     /// The snapshot from which a restored VM reads on demand.
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
@@ -230,7 +232,7 @@ impl Running {
             settings,
             generation,
             skipped: 0,
-            damaged_ms: None,
+            damage: Damage::default(),
             backing,
             rebase: None,
             collecting: Collecting::new(),
@@ -644,41 +646,45 @@ impl Running {
 
     /// Reads a snapshot from the VM, after waiting up to `patience` for a busy store.
     fn try_snapshot(&mut self, begun_ms: u64, patience: Duration) -> Result<SnapshotReport, Failure> {
+        let salvaged = self.salvage(begun_ms, patience)?;
         self.stop_logging();
+        self.abandon_damaged_packs(begun_ms);
+        let healing = self.damage.healing.take().filter(|_| self.revert.is_none());
+        let is_mending = salvaged.is_some() || healing.is_some();
         let remainder = self.remainder();
         if remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots) {
             return Err(StillFetching { seq: self.seq }.into());
         }
-        let mut push = begin_push(&self.settings.store, &self.push_request(), patience)?;
+        let mut push = match salvaged {
+            Some(push) => push,
+            None => begin_push(&self.settings.store, &self.push_request(), patience)?,
+        };
         if remainder.is_some() && !push.continues() {
             return Err(StillFetching { seq: self.seq }.into());
         }
-        if push.continues() {
-            self.damaged_ms = None;
-        } else if !self.stays_paused() && self.awaits_repair(begun_ms) {
-            // A final snapshot does not wait, because the VM stops even if it fails.
+        if !push.continues() && !self.stays_paused() && self.awaits_repair(begun_ms) {
             return Err(StillFetching { seq: self.seq }.into());
         }
         // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
-        let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
+        // Only a whole snapshot can read what has not changed.
+        let scope =
+            if push.continues() && !is_mending { SnapshotScope::Changes } else { SnapshotScope::Whole };
         if scope == SnapshotScope::Changes && !self.stays_paused() {
             push.leave_half_the_cores();
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let unsaved = match scope {
-            SnapshotScope::Changes => self.logging.read(|recorder| recorder.overlay.changes()),
-            SnapshotScope::Whole => None,
-        };
-        let unsaved = unsaved.unwrap_or_default();
+        let unsaved = self.logging.read(|recorder| recorder.overlay.changes());
+        let unsaved = unsaved.filter(|_| push.continues()).unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
         self.hold_boot(ticket);
         let extent = self.next_extent();
         let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
-        let mut ingest = Ingest::new(&mut push, &self.settings.cancelled, revert, &unsaved);
+        let mut ingest = Ingest::new(&mut push, &self.settings.cancelled, revert, &unsaved, healing.as_ref());
         let timings = extent.capture(&mut *self.vm, scope, &mut ingest)?;
         let (resumed_at, captured_ms) = (resumed_at(&timings), self.clock.now_ms());
+        self.record_losses(&mut push)?;
         // A failed commit may still appear in the store, and a log must not name two states by one number.
         self.seq += u64::from(epoch.is_some());
         let report = push.commit()?;
@@ -689,32 +695,23 @@ impl Running {
             &report,
             Taken { seq: report.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() },
         );
+        if let Some(backing) =
+            self.backing.as_mut().filter(|backing| is_mending || backing.abandoned.is_active())
+        {
+            backing.move_to(report.snapshot, report.base.unwrap_or(report.snapshot));
+            backing.abandoned.recorded();
+        }
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
     }
 
     /// Continues from a snapshot that has been committed to the store.
     fn stored(&mut self, report: &PushReport, taken: Taken) {
-        (self.parent, self.seq, self.damaged_ms) = (Some(report.snapshot), report.seq, None);
+        self.parent = Some(report.snapshot);
+        self.seq = report.seq;
         self.follow(report.snapshot, report.base.unwrap_or(report.snapshot), true);
-        self.writing.snapshot_stored();
+        self.writing.snapshot_stored(report);
         self.generation.taken();
         self.pacer.taken(taken);
-    }
-
-    /// Whether to wait for the repair of a parent that has lost a pack. The alternative is a base that shares nothing
-    /// with it and must be replicated in full, so the wait lasts about as long as writing that base would. It does
-    /// not end while that base would not fit.
-    pub(super) fn awaits_repair(&mut self, now_ms: u64) -> bool {
-        let store = &self.settings.store;
-        let is_damaged = |id: &SnapshotId| store.packs_absent(*id, 1).is_ok_and(|packs| !packs.is_empty());
-        let parent = self.parent.filter(is_damaged).and_then(|id| store.manifest(id).ok());
-        let Some((parent, _)) = parent else { return false };
-        let wait_ms = (parent.bytes() / limits::REPAIR_WAIT_BYTES_PER_MS).min(limits::REPAIR_WAIT_MS_MAX);
-        let base = parent.base().or(self.parent).and_then(|id| store.manifest(id).ok());
-        let base = base.and_then(|(_, encoded)| VersionedManifest::decode(&encoded).ok());
-        let free_bytes = space_of(store.path()).map_or(u64::MAX, |space| space.free_bytes);
-        now_ms < *self.damaged_ms.get_or_insert(now_ms) + wait_ms
-            || base.is_some_and(|(_, base)| base.packs_bytes() > free_bytes)
     }
 
     /// Lets a restored VM read from its newest snapshot, which has this base.
@@ -804,7 +801,8 @@ impl Running {
     ) {
         let store = self.settings.store.clone();
         let service = self.settings.service.clone();
-        let is_staged = self.may_stage() && store.format().allows_staging();
+        let is_lonely = occasion == Occasion::Collection && !self.settings.signals.has_peers();
+        let is_staged = !is_lonely && self.may_stage() && store.format().allows_staging();
         let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
         match BackgroundRebase::start(store, service, self.rebase_options(promoted), occasion, staging) {
             Ok(rebase) => {
@@ -871,6 +869,7 @@ impl Running {
                 let following = deltas_of(self.parent, &known_snapshots(&self.settings));
                 let delta_bytes = self.growth().map_or(0, |growth| growth.delta_bytes);
                 self.generation.rebased(following, delta_bytes);
+                self.writing.delta_bytes = delta_bytes;
                 let newest = self.parent.unwrap_or(report.base);
                 let (dropped, staging) = (report.dropped.len(), rebase.staging());
                 reports.push(VmReport::Rebased { base: report.base, newest, dropped, staging });

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use sustain_store::PushReport;
 use sustain_store::internal::{RESERVE_BYTES_MIN, reserve_bytes};
 
 use super::evicting::space_of;
@@ -9,7 +10,7 @@ use super::leaving::Leaving;
 use super::{Phase, Running};
 use crate::clock::millis;
 use crate::limits::SHUTDOWN_TIMEOUT;
-use crate::logic::space::{Level, Room};
+use crate::logic::space::{Level, Room, owed_bytes};
 use crate::service::output::SharedLog;
 
 /// The time between two looks at the free space: while the guest writes or is limited, and otherwise.
@@ -24,6 +25,8 @@ pub(super) struct Writing {
     /// The positions at which the last snapshot began, and at which the last stored one did.
     at_snapshot: u64,
     saved: u64,
+    /// The size of the packs that the deltas since the last base have added.
+    pub(super) delta_bytes: u64,
     /// The position up to which pauses may let writes pass, while the space is exhausted.
     tolerated: Option<u64>,
     /// Until then the guest shuts down, which must not fail for the sake of the reserve.
@@ -39,6 +42,7 @@ impl Writing {
             at_look: position,
             at_snapshot: position,
             saved: position,
+            delta_bytes: 0,
             tolerated: None,
             unlimited_until_ms: 0,
         }
@@ -52,8 +56,9 @@ impl Writing {
         self.unlimited_until_ms = 0;
     }
 
-    pub(super) const fn snapshot_stored(&mut self) {
+    pub(super) const fn snapshot_stored(&mut self, report: &PushReport) {
         self.saved = self.at_snapshot;
+        self.delta_bytes = if report.base.is_some() { self.delta_bytes + report.bytes_new } else { 0 };
     }
 
     /// Whether the guest must be suspended, because each pause completes the writes that it has queued.
@@ -98,7 +103,10 @@ impl Running {
         let unsaved_bytes = position - self.writing.saved;
         let reserve_bytes = reserve_bytes(&self.settings.store);
         let is_collecting = self.collecting.is_requested();
-        let rooms = self.levels(reserve_bytes).map(|level| level.room(unsaved_bytes, is_collecting));
+        // A rebase takes over the sealed packs of disk mode as they are.
+        let delta_bytes = if self.coverage.has_cuts() { 0 } else { self.writing.delta_bytes };
+        let owed_bytes = owed_bytes(unsaved_bytes, delta_bytes);
+        let rooms = self.levels(reserve_bytes).map(|level| level.room(owed_bytes, is_collecting));
         let room = rooms.min().unwrap_or_default();
         self.log().disk.set_room(room);
         if room == Room::Exhausted {

@@ -134,6 +134,9 @@ impl Lazy {
 
     /// Caches a chunk, or the part of it that lies within the base.
     fn keep(&self, number: u64, chunk: &Chunk) -> io::Result<()> {
+        if chunk.has_markers() {
+            return Err(io::Error::other("the chunk has lost sectors"));
+        }
         let range = self.cache.bytes_of(number..number + 1);
         match &chunk.bytes {
             Some(bytes) => self.cache.write_units(number, &bytes[..(range.end - range.start) as usize]),

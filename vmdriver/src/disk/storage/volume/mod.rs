@@ -108,6 +108,11 @@ impl Volume {
         self.read_in(&view, offset, buffer)
     }
 
+    /// Whether bytes that were read at this offset include a lost sector.
+    pub(crate) fn has_lost(&self, offset: u64, bytes: &[u8]) -> io::Result<bool> {
+        self.fetcher.as_ref().map_or(Ok(false), |fetcher| fetcher.has_lost(offset, bytes))
+    }
+
     fn read_in(&self, view: &View, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let stored =
             |at, part: &mut [u8]| self.fetcher.as_ref().ok_or(io::ErrorKind::NotConnected)?.read(at, part);

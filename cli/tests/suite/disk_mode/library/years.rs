@@ -1,0 +1,244 @@
+//! A seeded model of a household's slow troubles, on small disks that evict. The library remembers every acknowledged
+//! write. After each trouble, the test takes only steps that the status names, and every byte must be right except for
+//! chunks that had no good copy anywhere.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use super::household::{blocks, leave_free, mount_with_room};
+use super::rot::LOST_BLOCKS_MAX;
+use super::space::SHORTAGE;
+use super::{BLOCK, Library, spawn};
+use crate::counter::SERVICE;
+use crate::disk_mode::lost_file::{flip, lost};
+use crate::layouts::in_namespaces;
+use crate::seeds::number;
+
+const FREE_MIB: u64 = 420;
+const TROUBLES_PER_SEED: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trouble {
+    /// A bit flips in a pack that other nodes have too.
+    RotWithCopies,
+    /// A bit flips in a pack that was written while all other PCs were away.
+    RotWithoutCopy,
+    /// A bit flips in a pack whose only other copy is away for a while.
+    RotWhileAway,
+    /// All access to a node's disk fails until the node is restarted.
+    FailedDisk,
+    FullDisks,
+    /// A standby fills up while it fetches what it has missed.
+    FullStandby,
+    /// An asynchronous guest writes more than fits beside its next snapshot.
+    Burst,
+}
+
+/// What the operator does during a trouble or after it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Chore {
+    Rebase,
+    ChangeKey,
+    Drain,
+    ReplaceNode,
+}
+
+struct Household {
+    library: Library,
+    random: StdRng,
+    has_witness: bool,
+    /// The MiB from this one on have not been written.
+    end_mib: u64,
+}
+
+impl Household {
+    fn primary(&self) -> usize {
+        self.library.counter.primary()
+    }
+
+    fn pcs(&self) -> Vec<usize> {
+        self.library.counter.live().into_iter().filter(|node| *node < self.library.disks.len()).collect()
+    }
+
+    fn standby(&mut self) -> usize {
+        let primary = self.primary();
+        let standbys: Vec<usize> = self.pcs().into_iter().filter(|node| *node != primary).collect();
+        *standbys.choose(&mut self.random).unwrap()
+    }
+
+    /// Writes and evicts new data, and returns one of the primary's packs with it.
+    fn write(&mut self) -> Option<std::path::PathBuf> {
+        let first = self.end_mib.saturating_sub(self.random.random_range(0..4));
+        self.end_mib += self.random.random_range(10..16);
+        self.library.write_and_evict(first..self.end_mib).into_iter().next()
+    }
+
+    fn delete_all(&mut self) {
+        self.library.delete_mib(0..self.end_mib);
+        self.library.collect();
+        self.end_mib = 0;
+    }
+
+    /// Causes a trouble, and returns whether data may be lost.
+    fn suffer(&mut self, trouble: Trouble, chore: Chore) -> bool {
+        let (primary, standby) = (self.primary(), self.standby());
+        match trouble {
+            Trouble::RotWithCopies | Trouble::RotWhileAway => {
+                let pack = self.write();
+                self.library.wait_for_copies(&self.pcs());
+                if trouble == Trouble::RotWhileAway {
+                    self.library.counter.kill(standby);
+                }
+                self.rot(pack, chore);
+            }
+            Trouble::RotWithoutCopy => {
+                self.library.counter.kill(standby);
+                let pack = self.write();
+                self.rot(pack, chore);
+            }
+            Trouble::FailedDisk => {
+                let victim = if self.random.random() { primary } else { standby };
+                self.write();
+                self.library.disks[victim].fail();
+                let others: Vec<usize> = self.pcs().into_iter().filter(|node| *node != victim).collect();
+                self.library.counter.until("a primary", || self.library.counter.find_primary(others.clone()));
+                self.library.counter.kill(victim);
+                self.library.disks[victim].repair();
+                self.library.restart(victim);
+            }
+            Trouble::FullDisks => {
+                self.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 72));
+                let boot = self.library.counter.read("/peek").1;
+                self.end_mib = self.library.fill_up(self.end_mib, primary);
+                self.library.compare(blocks(0..self.end_mib), &(0..0));
+                self.delete_all();
+                assert_eq!((self.primary(), self.library.counter.read("/peek").1), (primary, boot));
+                self.library.wait_until_pcs_are_safe();
+            }
+            Trouble::FullStandby => {
+                self.library.counter.kill(standby);
+                leave_free(&self.library.disks[standby], 64);
+                self.end_mib += 48;
+                self.library.write_mib(0..self.end_mib);
+                self.library.restart(standby);
+                self.library.wait_for_report(primary, "cannot take over");
+                self.delete_all();
+                self.library.wait_until_pcs_are_safe();
+            }
+            Trouble::Burst => {
+                self.library.run(&["service", "set", SERVICE, "--durability=async", "--interval=10m"]);
+                leave_free(&self.library.disks[primary], 200);
+                self.end_mib = self.end_mib.max(110);
+                self.library.write_mib(0..self.end_mib);
+                self.library.run(&["service", "set", SERVICE, "--durability=disk", "--interval=5s"]);
+                self.library.wait_until_pcs_are_safe();
+                self.library.compare(blocks(0..self.end_mib), &(0..0));
+                self.delete_all();
+            }
+        }
+        if self.library.counter.nodes[standby].is_none() {
+            self.library.restart(standby);
+        }
+        self.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], FREE_MIB));
+        trouble == Trouble::RotWithoutCopy && self.has_witness
+    }
+
+    /// Damages a pack of the primary, which notices that and goes on writing.
+    fn rot(&mut self, pack: Option<std::path::PathBuf>, chore: Chore) {
+        // A rebase may just have replaced it.
+        let _ = pack.map(|pack| flip(&pack));
+        if chore == Chore::ChangeKey {
+            self.library.run(&["key", "change", SERVICE]);
+        }
+        self.library.compare_readable(blocks(0..self.end_mib));
+        self.write();
+    }
+
+    /// Waits until all is safe and readable, and replaces the data that the status names.
+    fn settle(&mut self, may_lose: bool) {
+        self.library.wait_until_pcs_are_safe();
+        if may_lose {
+            let unreadable = self.library.compare_readable(blocks(0..self.end_mib));
+            assert!(unreadable.len() <= LOST_BLOCKS_MAX, "{unreadable:?}");
+            if let Some(first) = unreadable.first() {
+                let report =
+                    self.library.counter.until("the loss", || lost(&self.library.counter, self.primary()));
+                assert_eq!(report["ranges"][0]["start"], first * BLOCK);
+                assert_eq!(report["bytes"], unreadable.len() as u64 * BLOCK);
+            }
+            let mut client = self.library.connect();
+            for block in unreadable {
+                self.library.write(&mut client, block..block + 1).unwrap();
+            }
+        }
+        let is_whole = || self.library.compare_readable(blocks(0..self.end_mib)).is_empty().then_some(());
+        self.library.counter.until("the repair", is_whole);
+        let has_room = || (!self.library.report(self.primary()).contains(SHORTAGE)).then_some(());
+        self.library.counter.until("room", has_room);
+    }
+
+    fn tend(&mut self, chore: Chore) {
+        match chore {
+            Chore::Rebase => self.library.collect(),
+            Chore::ChangeKey => drop(self.library.run(&["key", "change", SERVICE])),
+            // A new node gets its disk by its number, which would follow that of a witness.
+            Chore::ReplaceNode if !self.has_witness => {
+                let (primary, old) = (self.primary(), self.standby());
+                self.library.counter.kill(old);
+                self.library.run(&["remove", &format!("node-{}", old + 1), "--yes"]);
+                let node = self.library.counter.join_node(primary, &[]);
+                self.library.disks.push(mount_with_room(&self.library.counter, node.into(), FREE_MIB));
+                spawn(&mut self.library.counter, &self.library.disks[usize::from(node)], node);
+                self.library.counter.wait_for_voters(3);
+            }
+            Chore::Drain | Chore::ReplaceNode => {
+                let name = format!("node-{}", self.primary() + 1);
+                self.library.run(&["drain", &name]);
+                self.library.counter.read("/peek");
+                self.library.run(&["undrain", &name]);
+            }
+        }
+    }
+}
+
+fn live(seed: u64) {
+    use Trouble::{Burst, FailedDisk, FullDisks, FullStandby, RotWhileAway, RotWithCopies, RotWithoutCopy};
+    const TROUBLES: [Trouble; 7] =
+        [RotWithCopies, RotWithoutCopy, RotWhileAway, FailedDisk, FullDisks, FullStandby, Burst];
+    const CHORES: [Chore; 4] = [Chore::Rebase, Chore::ChangeKey, Chore::Drain, Chore::ReplaceNode];
+    let has_witness = seed % 2 == 0;
+    let library = Library::on_pcs(&[FREE_MIB; 3][usize::from(has_witness)..], "disk");
+    let mut household = Household { library, random: StdRng::seed_from_u64(seed), has_witness, end_mib: 0 };
+    for _ in 0..TROUBLES_PER_SEED {
+        let trouble = *TROUBLES.choose(&mut household.random).unwrap();
+        let chore = *CHORES.choose(&mut household.random).unwrap();
+        let began = Instant::now();
+        println!("seed {seed}: {trouble:?} and {chore:?}");
+        let may_lose = household.suffer(trouble, chore);
+        household.settle(may_lose);
+        household.tend(chore);
+        household.settle(false);
+        println!("seed {seed}: {trouble:?} and {chore:?} took {:.0?}", began.elapsed());
+    }
+    household.library.fail_over();
+    household.library.compare(blocks(0..household.end_mib + 1), &(0..0));
+}
+
+#[test]
+#[ignore = "runs many seeds; make test-library runs it"]
+fn guest_keeps_every_byte_that_has_a_good_copy_through_many_seeds() {
+    in_namespaces(|| {
+        let first = number("SUSTAIN_YEARS_SEED", 0);
+        let seeds = first..first + number("SUSTAIN_YEARS_SEEDS", 4);
+        let has_failed = |seed: &u64| {
+            let has_failed = catch_unwind(AssertUnwindSafe(|| live(*seed))).is_err();
+            println!("seed {seed} has {}", if has_failed { "failed" } else { "passed" });
+            has_failed
+        };
+        assert_eq!(seeds.filter(has_failed).collect::<Vec<_>>(), [0; 0], "these seeds have failed");
+    });
+}
