@@ -1,6 +1,6 @@
 //! The record of data that no node could read. A *marker* takes the place of each lost sector, so that snapshots, logs
-//! and partial overwrites carry the loss like any other contents. An extension of the manifest lists the chunks in which
-//! a marker has that meaning, because elsewhere the same bytes may be a user's.
+//! and partial overwrites carry the loss like any other contents. An extension of the manifest lists the chunks in
+//! which a marker has that meaning, because elsewhere the same bytes may be a user's.
 
 use std::ops::Range;
 

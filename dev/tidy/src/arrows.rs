@@ -20,7 +20,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
     ("gateway", &[]),
     ("vmdriver", &["proto", "store", "gateway"]),
     ("store/inspect", &["proto", "store"]),
-    ("node", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver"]),
+    ("node", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect"]),
     ("dev/bench", &["proto", "store", "seal", "gossip", "vmdriver", "node"]),
     ("dev/fuzz", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect", "node"]),
     ("cli", &["proto", "store", "gossip", "archive", "vmdriver", "inspect", "node"]),

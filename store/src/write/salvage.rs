@@ -1,5 +1,5 @@
-//! Continues a snapshot that has damaged packs. The new snapshot is a base, which takes over the intact packs and copies
-//! what is readable of the others. The positions that remain are *gaps*, which the push must read from its source.
+//! Continues a snapshot that has damaged packs. The new snapshot is a base, which takes over the intact packs and
+//! copies what is readable of the others. The remaining positions are *gaps*, which the push must read from its source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

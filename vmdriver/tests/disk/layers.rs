@@ -108,8 +108,8 @@ fn chunks_are_fetched_on_demand_and_prefetched_on_request() {
     let origin = DiskOrigin::Blocks(Arc::clone(&source) as Arc<_>);
     let mut disk = Disk::create(&dir.path().join("disk"), origin, &options()).unwrap();
     let mut client = Client::connect(disk.socket()).unwrap();
-    // An unavailable chunk causes an error after the timeout, on which QEMU would pause the VM.
-    assert_eq!(client.read(39 * 65_536, 512).unwrap(), Err(5));
+    // An unavailable chunk causes `ENOSPC` after the timeout, the only read error on which QEMU pauses the VM.
+    assert_eq!(client.read(39 * 65_536, 512).unwrap(), Err(28));
     assert!(disk.status().unwrap().trouble.unwrap().contains("injected failure"));
     // A complete block needs no data from below; a partial block does.
     assert_eq!(client.write(8_192, &[9; 4_096]).unwrap(), 0);

@@ -128,7 +128,7 @@ impl Survey {
         };
         let ranges = found.map_err(|error| Failure::of(&error, error.kind()))?;
         self.chunks = reader.lost_chunks().cloned();
-        if let Some(chunks) = self.chunks.as_ref().filter(|_| ranges != self.ranges) {
+        if let (Some(chunks), true) = (&self.chunks, ranges != self.ranges) {
             let span = |lost: &LostRange| Span {
                 offset: lost.bytes.start,
                 bytes: lost.bytes.end - lost.bytes.start,

@@ -35,7 +35,9 @@ impl Healing {
         let mut healing = Self { original, region: lost.region.clone(), positions: BTreeSet::new() };
         for position in positions {
             match healing.read(position) {
-                Ok(_) => drop(healing.positions.insert(position)),
+                Ok(_) => {
+                    healing.positions.insert(position);
+                }
                 Err(error) if damaged_pack(&error).is_some() => {}
                 Err(error) => return Err(error),
             }

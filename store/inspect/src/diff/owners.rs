@@ -14,11 +14,13 @@ use crate::view::{Chunks, RegionView};
 /// Lists the files and directories that overlap the spans, as far as the region's ext4 file systems can be read.
 #[must_use]
 pub fn files_at(reader: Arc<SnapshotReader>, region: &RegionName, spans: Vec<Span>) -> Vec<String> {
-    let view = RegionView::new(reader, Arc::new(Chunks::new(limits::EXT4_CACHE_BYTES)), region);
-    // A lost structure then counts as a damaged one, and the other files are still named.
-    let Some(view) = view.filter(|_| !spans.is_empty()).map(RegionView::with_markers) else {
+    if spans.is_empty() {
         return Vec::new();
-    };
+    }
+    let chunks = Arc::new(Chunks::new(limits::EXT4_CACHE_BYTES));
+    let Some(view) = RegionView::new(reader, chunks, region) else { return Vec::new() };
+    // A lost structure then counts as a damaged one, and the other files are still named.
+    let view = view.with_markers();
     let spans = spans::join(spans);
     let mut found = Vec::new();
     for partition in partitions::map(&view, &spans).unwrap_or_default() {

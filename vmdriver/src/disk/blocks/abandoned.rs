@@ -38,7 +38,7 @@ impl Abandoned {
     #[must_use]
     pub fn unrecorded(&self) -> Option<Loss> {
         let state = self.0.lock();
-        state.loss.filter(|_| state.is_marked)
+        if state.is_marked { state.loss } else { None }
     }
 
     /// The chunks that have been read as markers.
@@ -56,7 +56,10 @@ impl Abandoned {
     /// Fills a chunk with markers if the pack that it needs was given up, and returns whether it was.
     pub(super) fn mark(&self, pack: PackId, position: u64, chunk: &mut [u8]) -> bool {
         let mut state = self.0.lock();
-        let Some(loss) = state.loss.filter(|_| state.packs.contains(&pack)) else { return false };
+        let Some(loss) = state.loss else { return false };
+        if !state.packs.contains(&pack) {
+            return false;
+        }
         loss.mark(chunk);
         state.is_marked = true;
         state.positions.insert(position);

@@ -85,7 +85,8 @@ impl Household {
 
     /// Causes a trouble, and returns whether data may be lost.
     fn suffer(&mut self, trouble: Trouble, chore: Chore) -> bool {
-        let (primary, standby) = (self.primary(), self.standby());
+        let primary = self.primary();
+        let standby = self.standby();
         match trouble {
             Trouble::RotWithCopies | Trouble::RotWhileAway => {
                 let pack = self.write();
@@ -184,10 +185,13 @@ impl Household {
     fn tend(&mut self, chore: Chore) {
         match chore {
             Chore::Rebase => self.library.collect(),
-            Chore::ChangeKey => drop(self.library.run(&["key", "change", SERVICE])),
+            Chore::ChangeKey => {
+                self.library.run(&["key", "change", SERVICE]);
+            }
             // A new node gets its disk by its number, which would follow that of a witness.
             Chore::ReplaceNode if !self.has_witness => {
-                let (primary, old) = (self.primary(), self.standby());
+                let primary = self.primary();
+                let old = self.standby();
                 self.library.counter.kill(old);
                 self.library.run(&["remove", &format!("node-{}", old + 1), "--yes"]);
                 let node = self.library.counter.join_node(primary, &[]);

@@ -45,8 +45,10 @@ fn absent_packs(store: &Store, snapshot: SnapshotId) -> BTreeSet<PackId> {
 impl Running {
     /// The packs of the parent that are missing or damaged. Those of a restored disk may still be on their way.
     fn damaged_packs(&self) -> BTreeSet<PackId> {
-        let parent = self.parent.filter(|_| self.remainder().is_none());
-        parent.map(|parent| absent_packs(&self.settings.store, parent)).unwrap_or_default()
+        match self.parent {
+            Some(parent) if self.remainder().is_none() => absent_packs(&self.settings.store, parent),
+            _ => BTreeSet::new(),
+        }
     }
 
     /// Whether the parent has lost a pack whose repair has neither failed nor taken too long.
@@ -73,9 +75,7 @@ impl Running {
         }
         self.damage.look_ms = now_ms + LOOK_INTERVAL_MS;
         // The disk may be reading an older snapshot, whose damaged pack the parent no longer needs.
-        if let Some((backing, parent)) =
-            self.backing.as_mut().zip(self.parent).filter(|_| self.revert.is_none())
-        {
+        if let (Some(backing), Some(parent), None) = (&mut self.backing, self.parent, &self.revert) {
             backing.leave_damage(parent);
         }
         if self.awaits_repair(now_ms) {
@@ -97,9 +97,10 @@ impl Running {
     /// Finds lost sectors of the parent that a pinned snapshot has again.
     fn find_healing(&mut self) -> Result<Option<Healing>, Failure> {
         let store = self.settings.store.clone();
-        let parent =
-            self.parent.filter(|id| self.remainder().is_none() && lost_chunks(&store, *id).is_some());
-        let Some(parent) = parent else { return Ok(None) };
+        let Some(parent) = self.parent else { return Ok(None) };
+        if self.remainder().is_some() || lost_chunks(&store, parent).is_none() {
+            return Ok(None);
+        }
         let pins = pins_of_losses(&store, &self.settings.service).map_err(|failure| failure.error)?;
         for pinned in pins.into_iter().filter_map(|pin| pin.snapshot) {
             let absent = absent_packs(&store, pinned);
@@ -111,8 +112,9 @@ impl Running {
                 Err(error) if absent.is_empty() || error.kind() != ErrorKind::Corrupt => {
                     return Err(error.into());
                 }
-                Ok(None) | Err(_) => drop(self.damage.exhausted.insert(pinned, absent)),
+                Ok(None) | Err(_) => {}
             }
+            self.damage.exhausted.insert(pinned, absent);
         }
         Ok(None)
     }

@@ -649,7 +649,7 @@ impl Running {
         let salvaged = self.salvage(begun_ms, patience)?;
         self.stop_logging();
         self.abandon_damaged_packs(begun_ms);
-        let healing = self.damage.healing.take().filter(|_| self.revert.is_none());
+        let healing = self.damage.healing.take();
         let is_mending = salvaged.is_some() || healing.is_some();
         let remainder = self.remainder();
         if remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots) {
@@ -674,8 +674,9 @@ impl Running {
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let unsaved = self.logging.read(|recorder| recorder.overlay.changes());
-        let unsaved = unsaved.filter(|_| push.continues()).unwrap_or_default();
+        let unsaved =
+            if push.continues() { self.logging.read(|recorder| recorder.overlay.changes()) } else { None };
+        let unsaved = unsaved.unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
         self.hold_boot(ticket);
