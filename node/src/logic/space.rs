@@ -45,13 +45,17 @@ impl Level {
             && self.free_bytes >= other.free_bytes.saturating_add(ADVANTAGE_BYTES_MIN)
     }
 
-    /// What a guest may write whose earlier writes still need [this much space](owed_bytes).
-    pub(crate) const fn room(self, owed_bytes: u64, is_collecting: bool) -> Room {
-        let bytes = self.spare_bytes().saturating_sub(owed_bytes) / COPIES;
+    /// What a guest may write whose earlier writes still need space.
+    pub(crate) fn room(self, owed: Owed, is_collecting: bool) -> Room {
+        let saving_bytes = owed.unsaved_bytes.saturating_mul(COPIES - 1);
+        let bytes = self.spare_bytes().saturating_sub(saving_bytes).saturating_sub(owed.delta_bytes) / COPIES;
+        let saved_bytes = self.free_bytes.saturating_sub(saving_bytes);
+        // If the rebase does not fit anyway, only a deletion helps, and for that the guest must write.
+        let left_bytes = saved_bytes.checked_sub(owed.delta_bytes).unwrap_or(saved_bytes);
         let floor_bytes = self.reserve_bytes / if is_collecting { 8 } else { 4 };
         if bytes >= ROOM_BYTES_MIN {
             Room::Bytes(bytes)
-        } else if self.free_bytes > floor_bytes {
+        } else if left_bytes > floor_bytes {
             Room::Scarce
         } else {
             Room::Exhausted
@@ -59,10 +63,13 @@ impl Level {
     }
 }
 
-/// The space that a guest's writes still need: those since its last stored snapshot began, and those in deltas that the
-/// next rebase copies.
-pub(crate) const fn owed_bytes(unsaved_bytes: u64, delta_bytes: u64) -> u64 {
-    unsaved_bytes.saturating_mul(COPIES - 1).saturating_add(delta_bytes)
+/// The writes of a guest that will take more space than they do now.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Owed {
+    /// The writes since the last stored snapshot began.
+    pub(crate) unsaved_bytes: u64,
+    /// The writes in deltas, which the next rebase copies.
+    pub(crate) delta_bytes: u64,
 }
 
 /// How much a guest may write, in ascending order.
@@ -138,11 +145,15 @@ mod tests {
         Level { free_bytes: free_mib * MIB, reserve_bytes: 48 * MIB }
     }
 
+    const fn owed(unsaved_mib: u64, delta_mib: u64) -> Owed {
+        Owed { unsaved_bytes: unsaved_mib * MIB, delta_bytes: delta_mib * MIB }
+    }
+
     #[test]
     fn a_guest_that_uses_all_its_room_leaves_the_reserve_after_every_copy() {
         let mut free_mib = 948;
         let mut unsaved_mib = 0;
-        while let Room::Bytes(bytes) = level(free_mib).room(owed_bytes(unsaved_mib * MIB, 0), false) {
+        while let Room::Bytes(bytes) = level(free_mib).room(owed(unsaved_mib, 0), false) {
             let written_mib = (bytes / MIB).min(7);
             free_mib -= written_mib;
             unsaved_mib += written_mib;
@@ -154,13 +165,19 @@ mod tests {
     /// Regression test: the guest used the space into which a running rebase was copying its deltas.
     #[test]
     fn the_space_for_a_rebase_is_not_the_guests() {
-        assert_eq!(level(248).room(owed_bytes(0, 170 * MIB), false), Room::Bytes(10 * MIB));
-        assert_eq!(level(248).room(owed_bytes(0, 200 * MIB), false), Room::Scarce);
+        assert_eq!(level(248).room(owed(0, 170), false), Room::Bytes(10 * MIB));
+        assert_eq!(level(248).room(owed(0, 200), false), Room::Scarce);
+        assert_eq!(level(248).room(owed(0, 240), false), Room::Exhausted);
+    }
+
+    #[test]
+    fn a_guest_can_delete_when_other_files_have_taken_the_space_for_a_rebase() {
+        assert_eq!(level(248).room(owed(0, 300), false), Room::Scarce);
     }
 
     #[test]
     fn a_collection_gets_a_part_of_the_reserve_that_the_guest_cannot_use_up() {
-        let rooms = |is_collecting| [13, 12, 6].map(|mib| level(mib).room(0, is_collecting));
+        let rooms = |is_collecting| [13, 12, 6].map(|mib| level(mib).room(Owed::default(), is_collecting));
         assert_eq!(rooms(false), [Room::Scarce, Room::Exhausted, Room::Exhausted]);
         assert_eq!(rooms(true), [Room::Scarce, Room::Scarce, Room::Exhausted]);
     }

@@ -224,11 +224,14 @@ impl Library {
     }
 
     /// Runs `snapctl` at the primary, whose file system only its own processes see.
-    fn run(&self, arguments: &[&str]) -> Value {
+    fn try_run(&self, arguments: &[&str]) -> Result<Value, String> {
         let primary = self.counter.primary();
         let command = self.disks[primary].wrap(&Command::new(&self.counter.programs[0]));
-        let outcome = self.counter.try_at_with(command, primary, arguments);
-        outcome.unwrap_or_else(|error| panic!("{error}\n{}", self.counter.logs()))
+        self.counter.try_at_with(command, primary, arguments).map_err(|error| error.to_string())
+    }
+
+    fn run(&self, arguments: &[&str]) -> Value {
+        self.try_run(arguments).unwrap_or_else(|error| panic!("{error}\n{}", self.counter.logs()))
     }
 
     fn change_key(&mut self) {

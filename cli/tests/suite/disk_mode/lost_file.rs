@@ -68,7 +68,7 @@ fn guest_loses_one_chunk_of_a_named_file_until_a_good_copy_turns_up() {
     fs::write(&pack, good).unwrap();
     counter.restart(0);
     counter.until("the release of the pin", || {
-        (counter.pins(0).is_empty() && counter.try_at(0, &["status", "--check"]).is_ok()).then_some(())
+        (counter.try_at(0, &["status", "--check"]).is_ok() && counter.pins(0).is_empty()).then_some(())
     });
     assert_eq!(counter.shell("md5sum /data/film"), sum);
     assert_eq!(lost(&counter, 0), None);

@@ -201,7 +201,13 @@ impl Household {
             }
             Chore::Drain | Chore::ReplaceNode => {
                 let name = format!("node-{}", self.primary() + 1);
-                self.library.run(&["drain", &name]);
+                // A standby measures its space only now and then.
+                let drain = || match self.library.try_run(&["drain", &name]) {
+                    Err(refusal) if refusal.contains("has no standby to go to") => None,
+                    outcome => Some(outcome),
+                };
+                let outcome = self.library.counter.until("a standby with room", drain);
+                outcome.unwrap_or_else(|error| panic!("{error}\n{}", self.library.counter.logs()));
                 self.library.counter.read("/peek");
                 self.library.run(&["undrain", &name]);
             }
@@ -230,6 +236,21 @@ fn live(seed: u64) {
     }
     household.library.fail_over();
     household.library.compare(blocks(0..household.end_mib + 1), &(0..0));
+}
+
+#[test]
+fn guest_keeps_every_byte_that_has_a_good_copy_with_seed_0() {
+    in_namespaces(|| live(0));
+}
+
+#[test]
+fn guest_keeps_every_byte_that_has_a_good_copy_with_seed_2() {
+    in_namespaces(|| live(2));
+}
+
+#[test]
+fn guest_keeps_every_byte_that_has_a_good_copy_with_seed_3() {
+    in_namespaces(|| live(3));
 }
 
 #[test]

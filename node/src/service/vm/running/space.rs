@@ -10,7 +10,7 @@ use super::leaving::Leaving;
 use super::{Phase, Running};
 use crate::clock::millis;
 use crate::limits::SHUTDOWN_TIMEOUT;
-use crate::logic::space::{Level, Room, owed_bytes};
+use crate::logic::space::{Level, Owed, Room};
 use crate::service::output::SharedLog;
 
 /// The time between two looks at the free space: while the guest writes or is limited, and otherwise.
@@ -105,12 +105,12 @@ impl Running {
         let is_collecting = self.collecting.is_requested();
         // A rebase takes over the sealed packs of disk mode as they are.
         let delta_bytes = if self.coverage.has_cuts() { 0 } else { self.writing.delta_bytes };
-        let owed_bytes = owed_bytes(unsaved_bytes, delta_bytes);
-        let rooms = self.levels(reserve_bytes).map(|level| level.room(owed_bytes, is_collecting));
+        let owed = Owed { unsaved_bytes, delta_bytes };
+        let rooms = self.levels(reserve_bytes).map(|level| level.room(owed, is_collecting));
         let room = rooms.min().unwrap_or_default();
         self.log().disk.set_room(room);
         if room == Room::Exhausted {
-            self.writing.tolerated.get_or_insert(position + reserve_bytes / 16);
+            self.writing.tolerated.get_or_insert(position + reserve_bytes / 64);
         } else {
             self.writing.tolerated = None;
         }
