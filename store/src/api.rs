@@ -757,6 +757,15 @@ impl Store {
         bad_packs::set_aside_if_damaged(&self.parts.catalog, id)
     }
 
+    /// Takes a damaged pack out of quarantine, so that the snapshots that need it count as complete until its damage is
+    /// found again. Does nothing if a good copy has arrived.
+    ///
+    /// # Errors
+    /// If the disk fails, or the pack is not in quarantine.
+    pub fn reinstate(&self, id: PackId) -> Result<(), Fault> {
+        bad_packs::reinstate(&self.parts.catalog, id)
+    }
+
     /// Returns the packs that snapshots list and that are known to be missing or damaged.
     #[must_use]
     pub fn bad_packs(&self) -> Vec<BadPack> {

@@ -254,6 +254,9 @@ pub const NBD_CONNECTIONS_MAX: usize = 16;
 /// chunk occupies one.
 pub const NBD_WORKERS: usize = 8;
 
+/// For how long after a postponed write the disk server expects QEMU to repeat it.
+pub(crate) const WRITE_REPEAT_TIME: Duration = Duration::from_secs(60);
+
 /// Maximum queued requests per NBD client, in each of its two queues.
 pub const NBD_QUEUE_MAX: usize = 16;
 

@@ -317,7 +317,7 @@ impl Daemon {
             tasks: self.tasks.clone(),
             cancel: self.cancel.clone(),
         };
-        self.spawn(survey::run(state.hosting.clone(), self.cluster.clone()));
+        self.spawn(survey::run(state.hosting.clone(), self.cluster.clone(), state.store.clone()));
         let (definitions, boot_files) = (state.definitions.clone(), state.boot_files.clone());
         let mut supervisor = Supervisor::new(resources, definitions, boot_files, descriptors::raise());
         for (wanted, reserved) in in_file {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
+use sustain_store::Store;
+use sustain_store::internal::{RESERVE_BYTES_MIN, reserve_bytes};
 use sustain_vmdriver::internal::{memory_available, memory_of_vm};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -27,7 +29,7 @@ const AMPLE_DISK_BYTES: u64 = 50 << 30;
 const YEAR_MS: u64 = 365 * 86_400_000;
 
 /// Runs for ever. Its parts are independent, so that a hung disk or peer does not keep the plans old.
-pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
+pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster, store: Store) {
     let plans = async {
         let mut ticks = shared_ticks(PLAN_INTERVAL);
         loop {
@@ -50,6 +52,7 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
         let clock = Monotonic::start();
         let mut trend = Trend::default();
         loop {
+            let reserve_bytes = reserve_bytes(&store);
             let store = hosting.config.store.clone();
             let run = hosting.config.run.clone();
             let measure = move || {
@@ -57,7 +60,8 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
                 (scarce, room_bytes(&store, &run))
             };
             let (scarce, room) = spawn_blocking(measure).await.unwrap_or_default();
-            let left_ms = room.and_then(|bytes| trend.measure(clock.now_ms(), bytes));
+            let left_ms =
+                room.and_then(|bytes| trend.measure(clock.now_ms(), bytes.saturating_sub(reserve_bytes)));
             hosting.note_disk(scarce, left_ms);
             sleep(DISK_INTERVAL).await;
         }
@@ -89,7 +93,9 @@ pub(super) fn room_bytes(store: &Path, run: &Path) -> Option<u64> {
 fn scarce_bytes(directory: &Path) -> Option<u64> {
     let space = rustix::fs::statvfs(directory).ok()?;
     let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
-    (space.f_bavail < space.f_blocks / 10 && free_bytes < AMPLE_DISK_BYTES).then_some(free_bytes)
+    let is_small_share = space.f_bavail < space.f_blocks / 10 && free_bytes < AMPLE_DISK_BYTES;
+    // On a small file system, a tenth would be less than the reserve.
+    (is_small_share || free_bytes < 2 * RESERVE_BYTES_MIN).then_some(free_bytes)
 }
 
 impl Hosting {

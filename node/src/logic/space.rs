@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! free space    more than the reserve      a third of the difference, until the next look
-//!               down to a quarter of it    a small portion now and then
-//!               less                       nothing; during a `gc`, small portions down to an eighth
+//!               down to half of it         a small portion now and then
+//!               less                       nothing; for an operator, small portions down to an eighth
 //! ```
 
 use std::collections::VecDeque;
@@ -46,13 +46,13 @@ impl Level {
     }
 
     /// What a guest may write whose earlier writes still need space.
-    pub(crate) fn room(self, owed: Owed, is_collecting: bool) -> Room {
+    pub(crate) fn room(self, owed: Owed, is_attended: bool) -> Room {
         let saving_bytes = owed.unsaved_bytes.saturating_mul(COPIES - 1);
         let bytes = self.spare_bytes().saturating_sub(saving_bytes).saturating_sub(owed.delta_bytes) / COPIES;
         let saved_bytes = self.free_bytes.saturating_sub(saving_bytes);
         // If the rebase does not fit anyway, only a deletion helps, and for that the guest must write.
         let left_bytes = saved_bytes.checked_sub(owed.delta_bytes).unwrap_or(saved_bytes);
-        let floor_bytes = self.reserve_bytes / if is_collecting { 8 } else { 4 };
+        let floor_bytes = self.reserve_bytes / if is_attended { 8 } else { 2 };
         if bytes >= ROOM_BYTES_MIN {
             Room::Bytes(bytes)
         } else if left_bytes > floor_bytes {
@@ -176,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn a_collection_gets_a_part_of_the_reserve_that_the_guest_cannot_use_up() {
-        let rooms = |is_collecting| [13, 12, 6].map(|mib| level(mib).room(Owed::default(), is_collecting));
+    fn an_operator_gets_a_part_of_the_reserve_that_the_guest_cannot_use_up() {
+        let rooms = |is_attended| [25, 24, 6].map(|mib| level(mib).room(Owed::default(), is_attended));
         assert_eq!(rooms(false), [Room::Scarce, Room::Exhausted, Room::Exhausted]);
         assert_eq!(rooms(true), [Room::Scarce, Room::Scarce, Room::Exhausted]);
     }

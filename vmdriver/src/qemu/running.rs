@@ -204,9 +204,7 @@ impl Running {
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
         self.braking.release_reads(chassis.disk.as_ref());
-        chassis.set_pausing(true);
         let taken = self.pause(chassis, description, scope, &mut timings);
-        chassis.set_pausing(false);
         self.braking.suspend_again(&mut self.machine.qmp);
         self.braking.count_pause(timings.pause_ms);
         self.note_paused();
@@ -267,7 +265,10 @@ impl Running {
         }
         let started = Instant::now();
         let was_freezing = self.machine.guest.may_be_frozen();
-        let mut pause = Pause::begin(&mut self.machine.qmp, &mut self.paused, &mut gate)?;
+        chassis.set_pausing(true);
+        let begun = Pause::begin(&mut self.machine.qmp, &mut self.paused, &mut gate);
+        chassis.set_pausing(false);
+        let mut pause = begun?;
         let stopped_at = pause.since;
         let stopped = Instant::now();
         // During the pause, so that the history has no reading from after the snapshot.

@@ -49,9 +49,12 @@ impl Event {
         self.data.get(key)?.as_str()
     }
 
-    /// Whether the event reports that a disk I/O error pauses the VM.
+    /// Whether the event reports that a disk I/O error pauses the VM. A write that a snapshot's pause has postponed
+    /// is no such error: QEMU saves it with the device state, and repeats it when the guest resumes.
     pub(crate) fn stops_for_disk(&self) -> bool {
-        self.name == "BLOCK_IO_ERROR" && self.text("action") == Some("stop")
+        let is_postponed =
+            self.text("operation") == Some("write") && self.data.get("nospace") == Some(&Value::Bool(true));
+        self.name == "BLOCK_IO_ERROR" && self.text("action") == Some("stop") && !is_postponed
     }
 }
 

@@ -29,14 +29,14 @@ pub trait OutputHold: Send + Sync + Debug {
     #[doc(hidden)]
     fn flush(&self) {}
 
-    /// Waits until the guest may change more of its disk, and returns the number of bytes. This method may change in
-    /// any release.
+    /// Waits until the guest may change more of its disk, and returns the number of bytes. During a pause, zero
+    /// postpones the write until the guest resumes. This method may change in any release.
     #[doc(hidden)]
     fn admit(&self, _change: DiskChange) -> u64 {
         u64::MAX
     }
 
-    /// Is called before and after a pause of the guest, which QEMU completes only after the writes in flight.
+    /// Is called before and after QEMU stops the guest, which it completes only after the writes in flight.
     fn set_pausing(&self, _is_pausing: bool) {}
 
     /// The size into which a QEMU that connects now should divide its disk requests. This method may change in any

@@ -32,8 +32,7 @@ pub(super) fn lines(Report { node, detail, now_ms, .. }: &Report) -> Vec<String>
         let snapshots = counted(bad.snapshots.len() as u64, "snapshot needs", "snapshots need");
         lines.push(format!("bad: pack {}: {}; {snapshots} it", bad.id.short(), bad.reason));
     }
-    // With a pin, the loss is among the problems.
-    for lost in node.scrub.lost.iter().filter(|lost| lost.pins.is_empty()) {
+    for lost in &node.scrub.lost {
         lines.push(lost.describe());
     }
     match node.store_format {

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use sustain_proto::VersionedManifest;
@@ -46,6 +47,9 @@ const FIRST_BLOCK: u64 = 256;
 /// The most blocks in a request, and in a file.
 const REQUEST_BLOCKS: u64 = 256;
 const FILE_BLOCKS_MAX: u64 = 1_536;
+
+/// The disk server's answer to a request that QEMU would repeat.
+const POSTPONED: u32 = Errno::NOSPC.raw_os_error() as u32;
 
 /// The incompressible contents of a block that has been written this many times.
 fn fill(block: u64, version: u8, bytes: &mut [u8]) {
@@ -165,7 +169,12 @@ impl Library {
             for (block, bytes) in (first..).zip(data.chunks_mut(BLOCK as usize)) {
                 fill(block, self.versions[block as usize] + 1, bytes);
             }
-            succeeded(client.write(first * BLOCK, &data)?)?;
+            let mut code = client.write(first * BLOCK, &data)?;
+            while code == POSTPONED {
+                std::thread::sleep(Duration::from_millis(20));
+                code = client.write(first * BLOCK, &data)?;
+            }
+            succeeded(code)?;
         }
         succeeded(client.flush()?)?;
         self.versions[blocks.start as usize..blocks.end as usize]

@@ -5,9 +5,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use sustain_testkit::process::output;
 
 use crate::cluster::Cluster;
 use crate::counter::{Counter, SERVICE, TIMEOUT, file_system_with};
+use crate::support::run_of;
 
 /// The packs in a node's store, the largest first.
 pub(super) fn packs_by_size(store: &Path) -> Vec<(u64, PathBuf)> {
@@ -31,7 +33,19 @@ pub(super) fn lost(counter: &Counter, node: usize) -> Option<Value> {
     counter.admin(node, "/v1/status").ok()?["scrub"]["lost"].get(0).cloned()
 }
 
-/// Regression test: the guest was paused for good at its first read of the damaged chunk.
+/// Stops a lone node, damages its largest pack, and starts it with that pack in quarantine. Returns the good pack.
+fn restart_with_damage(counter: &mut Counter) -> (PathBuf, Vec<u8>) {
+    counter.kill(0);
+    let store = counter.config(0).with_file_name("store");
+    let (_, pack) = packs_by_size(&store).remove(0);
+    let good = flip(&pack).unwrap();
+    fs::create_dir_all(store.join("aside")).unwrap();
+    fs::rename(&pack, store.join("aside").join(pack.file_name().unwrap())).unwrap();
+    counter.restart(0);
+    (pack, good)
+}
+
+/// Regression test: the service did not start, or was paused for good at its first read of the damaged chunk.
 #[test]
 fn guest_loses_one_chunk_of_a_named_file_until_a_good_copy_turns_up() {
     let mut film = vec![0; 20 << 20];
@@ -41,10 +55,7 @@ fn guest_loses_one_chunk_of_a_named_file_until_a_good_copy_turns_up() {
     let options = ["--durability", "disk", "--probe=http:/peek", &disk];
     let mut counter = Counter::create(Cluster::start(1, &[]), 2 * TIMEOUT, &options);
     let sum = counter.shell("md5sum /data/film");
-    counter.kill(0);
-    let (_, pack) = packs_by_size(&counter.config(0).with_file_name("store")).remove(0);
-    let good = flip(&pack).unwrap();
-    counter.restart(0);
+    let (pack, good) = restart_with_damage(&mut counter);
 
     let script = "md5sum /data/film 2>&1 || cat /data/letter; dd if=/data/film bs=1M count=1 | wc -c";
     let printed = counter.shell(script);
@@ -54,6 +65,9 @@ fn guest_loses_one_chunk_of_a_named_file_until_a_good_copy_turns_up() {
     let report = counter.until("the loss", || lost(&counter, 0));
     assert_eq!((&report["bytes"], &report["files"][0]), (&65_536.into(), &"/film".into()), "{report}");
     assert!(counter.try_at(0, &["status", "--check"]).is_err());
+    let status =
+        output(run_of(&counter.programs[0]).args(["status", "--config"]).arg(counter.config(0))).unwrap();
+    assert!(status.contains("No node can read 64") && status.contains("/film"), "{status}");
     let to = |name: &str| counter.directory().join(name).display().to_string();
     counter.run(&["cp", &format!("{SERVICE}@latest:/letter"), &to("letter")]);
     let refusal = counter.try_at(0, &["cp", &format!("{SERVICE}@latest:/film"), &to("film")]).unwrap_err();
@@ -72,4 +86,22 @@ fn guest_loses_one_chunk_of_a_named_file_until_a_good_copy_turns_up() {
     });
     assert_eq!(counter.shell("md5sum /data/film"), sum);
     assert_eq!(lost(&counter, 0), None);
+}
+
+#[test]
+#[ignore = "make test-disk runs it"]
+fn guest_whose_saved_memory_is_damaged_boots_from_its_disk_as_the_status_advises() {
+    let image = file_system_with(&[("count", b"0")]);
+    let disk = format!("--disk={}", image.path().display());
+    let mut counter = Counter::create(Cluster::start(1, &[]), 2 * TIMEOUT, &["--probe=http:/peek", &disk]);
+    counter.shell("dd if=/dev/urandom of=/dev/noise bs=1M count=24; echo Dear all > /data/letter; sync");
+    counter.run(&["gc", SERVICE]);
+    restart_with_damage(&mut counter);
+
+    let advice = format!("snapctl service cold-boot {SERVICE}");
+    counter.until("the advice", || counter.service(0).to_string().contains(&advice).then_some(()));
+    counter.run(&["service", "cold-boot", SERVICE, "--yes"]);
+    assert_eq!(counter.shell("cat /data/letter").trim(), "Dear all");
+    counter.run(&["gc", SERVICE]);
+    counter.until("a sound store", || counter.try_at(0, &["verify"]).ok());
 }

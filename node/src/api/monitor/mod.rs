@@ -116,6 +116,9 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<S
     for (service, sample) in &mut samples {
         if let Some(sample) = sample {
             sample.is_async_unasked = state.settings_of(service).is_some_and(|it| it.is_async_unasked);
+            let losses = state.scrub.lost.lock();
+            sample.lost =
+                losses.iter().find(|lost| lost.service == *service && !lost.pins.is_empty()).cloned();
         }
     }
     for (service, what) in state.node_problems() {

@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use super::cost::LogTotals;
 use crate::logic::outlook::voter_count;
+use crate::replica::scrub::LostData;
 use crate::service::vitals::Vitals;
 use crate::service::{Flag, LogStatus};
 
@@ -19,6 +20,8 @@ pub(crate) struct Sample {
     pub(crate) is_disk_only: bool,
     /// Nobody has asked for asynchronous mode, and no other setting requires it.
     pub(super) is_async_unasked: bool,
+    /// The data that is lost, until an operator has accepted that.
+    pub(super) lost: Option<LostData>,
 }
 
 /// The voters of a synchronous service.
@@ -63,6 +66,7 @@ impl Sample {
             log: log.map(LogTotals::from),
             is_disk_only: false,
             is_async_unasked: false,
+            lost: None,
         }
     }
 
@@ -89,7 +93,7 @@ impl Sample {
 
 impl From<Vitals> for Sample {
     fn from(vitals: Vitals) -> Self {
-        Self { vitals, quorum: None, log: None, is_disk_only: false, is_async_unasked: false }
+        Self { vitals, quorum: None, log: None, is_disk_only: false, is_async_unasked: false, lost: None }
     }
 }
 

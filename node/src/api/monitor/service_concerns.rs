@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sustain_proto::human::counted;
+use sustain_proto::human::{Size, counted};
 use sustain_proto::wire::PowerState;
 
 use super::concern::{Concern, Impact, LISTED_MAX, listed};
@@ -10,6 +10,7 @@ use super::sample::{Quorum, Sample};
 use crate::clock::duration;
 use crate::clock::millis;
 use crate::limits;
+use crate::replica::scrub::LostData;
 use crate::service::application::{Container, Docker};
 use crate::service::vitals::{Fitness, Primary};
 use crate::service::{Conflict, ConflictKind, Flag, Life, PulseBits, Symptom};
@@ -75,18 +76,29 @@ fn lifeless(vitals: &Sample, life: Life) -> Option<Concern> {
     }
 }
 
+/// The concern about data without a good copy. The names of files are not for every reader.
+fn loss(lost: &LostData) -> Concern {
+    let what = format!("No node can read {} of its disk.", Size(lost.bytes));
+    let next = "Bring back any node or archive that may have a good copy. Otherwise, replace the files that \
+                `snapctl status` names, and accept the loss:";
+    let pins: Vec<String> = lost.pins.iter().map(|pin| format!("snapctl unpin {pin}")).collect();
+    Concern::new(Impact::Impairment, what, next).command(pins.join(" && "))
+}
+
 /// What does not work in a guest that is powered on.
 pub(super) fn application(vitals: &Sample, primary: &Primary) -> Vec<Concern> {
     let Primary { name, conditions, life, lacks_space, .. } = primary;
     let mut all = Vec::from_iter(lifeless(vitals, *life));
     if *lacks_space {
         let what = "The guest can hardly write, because the nodes have too little space to save more.";
-        let next = "Free space on the nodes, or delete data in the guest. Retained snapshots keep deleted data, \
-                    unless `snapctl service set` lowers `--keep-hourly` and `--keep-daily`. Then:";
+        let next = "Free space on the nodes. Or stop the uploads, and delete data with `snapctl exec`, followed by \
+                    `sync` and `fstrim`. Retained snapshots keep deleted data, unless `snapctl service set` lowers \
+                    `--keep-hourly` and `--keep-daily`. Then:";
         all.push(
             Concern::new(Impact::Impairment, what, next).command(format!("snapctl gc {}", vitals.service)),
         );
     }
+    all.extend(vitals.lost.as_ref().map(loss));
     if conditions.has(Symptom::Probe) {
         let what = format!("It fails its probe on {name}, but it still answers, or it has a new probe.");
         all.push(Concern::see_status(Impact::Impairment, what));

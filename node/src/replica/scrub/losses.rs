@@ -48,6 +48,9 @@ impl LostData {
             let files: Vec<String> = self.files.iter().map(|file| file.escape_debug().to_string()).collect();
             text += &format!(", in {}: {}", counted(self.file_count, "file", "files"), files.join(", "));
         }
+        if self.pins.is_empty() {
+            text += "; this report ends when the guest overwrites them, or deletes them and runs `fstrim`";
+        }
         for pin in &self.pins {
             text += &format!(
                 "; a node or an archive that returns with a good copy repairs it, and otherwise replace the data and \

@@ -7,6 +7,7 @@
 //! A scrub runs on a thread of the lowest priority, and holds no lock for longer than it takes to open a file.
 
 mod losses;
+mod reinstated;
 mod status;
 mod timing;
 
@@ -31,6 +32,7 @@ use crate::limits;
 pub use losses::LostData;
 use losses::Survey;
 pub(crate) use losses::pins_of_losses;
+use reinstated::Reinstated;
 pub use status::ScrubStatus;
 pub(crate) use status::ScrubWatch;
 use timing::{Passes, Retries, rate, wait_ms};
@@ -157,6 +159,7 @@ impl Scrubber {
     async fn repair(self) {
         let (mut retries, clock) = (Retries::default(), Monotonic::start());
         let mut reachable = 0;
+        let mut reinstated = Reinstated::default();
         while !self.sleep(limits::SCRUB_MEND_LOOK).await {
             // A peer that returns may have a good copy, which it keeps only until it has caught up.
             let count = self.repairer.cluster.peers().iter().filter(|peer| peer.reachable).count();
@@ -176,6 +179,12 @@ impl Scrubber {
                     }
                 }
             }
+            reinstated = self
+                .blocking(|scrubber| {
+                    reinstated.update(&scrubber.store, &scrubber.watch);
+                    reinstated
+                })
+                .await;
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sustain_proto::PackId;
+use sustain_proto::{PackId, ServiceName};
 use sustain_store::{BadPack, Scrubbed, Store};
 
 use super::losses::LostData;
@@ -47,9 +47,20 @@ pub(crate) struct ScrubWatch {
     /// The damaged packs that neither a peer nor the archive has supplied.
     pub(crate) unrepaired: Mutex<BTreeSet<PackId>>,
     pub(crate) lost: Mutex<Vec<LostData>>,
+    /// The services for which this node knows of no primary.
+    pub(super) without_primary: Mutex<BTreeSet<ServiceName>>,
 }
 
 impl ScrubWatch {
+    pub(crate) fn set_awaits_primary(&self, service: &ServiceName, awaits_primary: bool) {
+        let mut services = self.without_primary.lock();
+        if awaits_primary {
+            services.insert(service.clone());
+        } else {
+            services.remove(service);
+        }
+    }
+
     pub(crate) fn has_failed_to_repair(&self, packs: &BTreeSet<PackId>) -> bool {
         self.unrepaired.lock().is_superset(packs)
     }

@@ -17,7 +17,7 @@ use self::console::ConsoleReaders;
 use self::programs::{Mode, Programs};
 use self::protocol::{AccessReply, AccessRequest};
 use super::handle::ServiceHandle;
-use super::output::Target;
+use super::output::{OutputGate, Target};
 use crate::exit;
 use crate::failure::Failure;
 
@@ -86,6 +86,7 @@ async fn pass_as_client(handle: &ServiceHandle, wait: Duration) -> Result<(), Fa
                 Target::Local(_, ports) => ports.gate().cloned(),
                 _ => None,
             };
+            gate.iter().for_each(OutputGate::note_operator);
             let through = async {
                 match gate {
                     Some(gate) => gate.for_operator().wrap(&[0_u8][..]).read_u8().await.is_ok(),

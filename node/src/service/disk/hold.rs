@@ -47,8 +47,10 @@ struct State {
     /// Set while cuts are taken from the stream of writes, and not by the VM's thread.
     cutter: Option<Weak<Cutter>>,
     room: Room,
-    /// The guest is being paused, so its writes in flight must not wait for room.
+    /// The guest is being paused, so its writes in flight are postponed instead of waiting for room.
     is_pausing: bool,
+    /// When the next write may draw on the reserve.
+    portion_due: Option<Instant>,
     /// All data that have been admitted so far.
     admitted_bytes: u64,
     /// The space of the fullest peer that a commit needs.
@@ -234,25 +236,31 @@ impl DiskHold {
         self.state.lock().majority_level = level;
     }
 
-    /// Waits until there is room for data, and returns the most bytes that may be granted.
-    fn await_room(&self, state: &mut MutexGuard<'_, State>, began: Instant) -> u64 {
-        while !state.is_pausing {
+    /// Waits until there is room for data, and returns the most bytes that may be granted. None during a pause.
+    fn await_room(&self, state: &mut MutexGuard<'_, State>) -> Option<u64> {
+        loop {
+            let now = Instant::now();
+            let due = state.portion_due.unwrap_or(now);
             match state.room {
-                Room::Bytes(_) => break,
-                Room::Scarce if began.elapsed() >= WRITE_PATIENCE => return WRITE_GRANT_BYTES_MIN,
-                Room::Scarce => _ = self.admitted.wait_until(state, began + WRITE_PATIENCE),
+                Room::Bytes(_) => return Some(u64::MAX),
+                Room::Scarce if now >= due => {
+                    state.portion_due = Some(now + WRITE_PATIENCE);
+                    return Some(WRITE_GRANT_BYTES_MIN);
+                }
+                _ if state.is_pausing => return None,
+                Room::Scarce => _ = self.admitted.wait_until(state, due),
                 Room::Exhausted => self.admitted.wait(state),
             }
         }
-        u64::MAX
     }
 
-    /// Waits until the guest may change more of its disk, and returns the number of bytes.
+    /// Waits until the guest may change more of its disk, and returns the number of bytes. Zero postpones the change.
     pub(crate) fn admit(&self, change: DiskChange) -> u64 {
         let began = Instant::now();
         let mut state = self.state.lock();
         let is_data = change == DiskChange::Data;
-        let bytes_max = if is_data { self.await_room(&mut state, began) } else { u64::MAX };
+        let room = if is_data { self.await_room(&mut state) } else { Some(u64::MAX) };
+        let Some(bytes_max) = room else { return 0 };
         state.waiting_count += 1;
         let bytes = loop {
             let Some(allowance) = state.allowance else { break FREE_GRANT_BYTES };
@@ -263,7 +271,7 @@ impl DiskHold {
             }
             self.admitted.wait_until(&mut state, began + wait);
         };
-        let bytes = bytes.min(bytes_max);
+        let bytes = bytes.clamp(1, bytes_max);
         state.waiting_count -= 1;
         if is_data {
             state.room = state.room.less(bytes);

@@ -244,6 +244,7 @@ impl Driver {
             peers: parts.machine.peers.iter().copied().collect(),
             names: parts.names,
             store: settings.store.clone(),
+            scrub: settings.scrub.clone(),
             log: vm.signals().log.clone(),
             held: Vec::new(),
             notes: BTreeMap::new(),
@@ -328,6 +329,7 @@ impl Driver {
             }
         }
         self.hosting.remove(&self.cx.service);
+        self.cx.scrub.set_awaits_primary(&self.cx.service, false);
         self.run_log.flush(&self.cx, &self.machine);
         self.takeover.fetcher.abort_takeover();
         self.log.follow(None);
@@ -376,6 +378,7 @@ impl Driver {
         self.report_tenancy();
         self.leave_drained_host();
         self.update_hot_standby();
+        self.cx.scrub.set_awaits_primary(&self.cx.service, !self.machine.has_primary(self.cx.now_ms()));
         let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
         self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
     }

@@ -17,6 +17,7 @@ use crate::clock::Monotonic;
 use crate::events::{EventLog, Happening};
 use crate::logic::Timing;
 use crate::names::Names;
+use crate::replica::scrub::ScrubWatch;
 use crate::service::command::Command;
 use crate::service::output::SharedLog;
 use crate::service::types::sites::Sites;
@@ -35,6 +36,7 @@ pub(crate) struct Context {
     pub(crate) peers: Vec<NodeId>,
     pub(crate) names: Names,
     pub(crate) store: Store,
+    pub(crate) scrub: Arc<ScrubWatch>,
     pub(crate) log: Arc<SharedLog>,
     /// The service's snapshots in the store, as last listed. Those over a base that is partly on peers are not `whole`.
     pub(crate) held: Vec<SnapshotSummary>,

@@ -89,6 +89,11 @@ impl OutputGate {
     pub(crate) fn note_activity(&self) {
         self.signals.note_activity();
     }
+
+    /// See [`Signals::note_operator`].
+    pub(crate) fn note_operator(&self) {
+        self.signals.note_operator();
+    }
 }
 
 #[cfg(test)]

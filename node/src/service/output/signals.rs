@@ -16,6 +16,7 @@ pub(crate) struct Signals {
     unanswered: AtomicUsize,
     is_unsettled: AtomicBool,
     wants_sync: AtomicBool,
+    has_operator: AtomicBool,
     unsynced_seq: Mutex<Option<u64>>,
     durable_seq: Mutex<Option<u64>>,
     pub(crate) log: Arc<SharedLog>,
@@ -74,6 +75,15 @@ impl Signals {
 
     pub(crate) fn take_sync_request(&self) -> bool {
         self.wants_sync.swap(false, Ordering::SeqCst)
+    }
+
+    /// An operator runs a command in the guest.
+    pub(crate) fn note_operator(&self) {
+        self.has_operator.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn take_operator(&self) -> bool {
+        self.has_operator.swap(false, Ordering::SeqCst)
     }
 
     /// Peers have come or gone.

@@ -55,7 +55,7 @@ pub(crate) enum PrepareError {
 }
 
 impl PrepareError {
-    fn is_damage(&self) -> bool {
+    pub(super) fn is_damage(&self) -> bool {
         matches!(self, Self::Restore(error) if error.kind() == ErrorKind::Corrupt)
     }
 }

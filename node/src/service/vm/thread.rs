@@ -328,7 +328,7 @@ impl Worker {
             return;
         }
         let mut what = format!("{doing}: {}", error_chain(error));
-        if needs_cold_boot(error) {
+        if needs_cold_boot(error) || error.downcast_ref().is_some_and(PrepareError::is_damage) {
             what += &format!(
                 "; `snapctl service cold-boot {}` boots from its disk instead",
                 self.settings.service

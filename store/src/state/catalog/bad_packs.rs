@@ -52,6 +52,19 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
     Ok(known.is_some() || is_lacking(&catalog.cached_state()))
 }
 
+/// Implements [`Store::reinstate`](crate::Store::reinstate).
+pub(crate) fn reinstate(catalog: &Catalog, id: PackId) -> Result<(), Fault> {
+    let mut commit = catalog.begin_commit()?;
+    let state = catalog.cached_state();
+    let listed = state.incomplete().flat_map(|snapshot| absent(&state, snapshot)).find(|pack| pack.id == id);
+    drop(state);
+    let Some(pack) = listed else { return Ok(()) };
+    quarantine::take_out(&catalog.pack_store, &id)?;
+    let mut changes = Changes::default();
+    changes.add.packs.insert(id, pack.bytes);
+    commit.apply(&changes, Vec::new())
+}
+
 /// The pack whose damage has made a read fail, if that was the cause.
 #[must_use]
 pub fn damaged_pack(error: &ReadError) -> Option<PackId> {

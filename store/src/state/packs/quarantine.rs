@@ -56,6 +56,16 @@ pub(crate) fn add(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(
     pack_store.disk.sync_dir(&pack_store.layout.pack_dir(id))
 }
 
+/// Moves a pack file back from quarantine.
+pub(crate) fn take_out(pack_store: &PackStore, id: &PackId) -> Result<(), Fault> {
+    let dirs = BTreeSet::from([pack_store.layout.pack_dir(id)]);
+    let path = pack_store.layout.pack(id);
+    pack_store.create_pack_dirs(&dirs)?;
+    pack_store.disk.rename(&pack_store.layout.quarantined_pack(id), &path).during("rename to", &path)?;
+    pack_store.sync_pack_dirs(dirs)?;
+    pack_store.disk.sync_dir(&pack_store.layout.quarantine())
+}
+
 fn write_reason(pack_store: &PackStore, id: &PackId, reason: &str) -> Result<(), Fault> {
     let most = reason.len().min(limits::ASIDE_REASON_BYTES_MAX);
     let end = (0..=most).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or(0);

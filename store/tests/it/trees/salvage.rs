@@ -65,6 +65,24 @@ fn a_salvage_stores_the_same_contents_without_the_damaged_packs() {
 }
 
 #[test]
+fn a_reinstated_pack_completes_its_snapshots_until_its_damage_is_found_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _, packs) = two_packs(dir.path());
+    for pack in packs {
+        rot(&store, pack);
+        assert!(store.set_aside_if_damaged(pack.id).unwrap());
+        store.reinstate(pack.id).unwrap();
+        assert_eq!(store.bad_packs(), []);
+        assert!(store.snapshots_known(&service("mail")).iter().all(|(_, is_complete)| *is_complete));
+    }
+    drop(store);
+    let store = open(dir.path());
+    assert_eq!(store.bad_packs(), []);
+    assert!(packs.iter().all(|pack| store.set_aside_if_damaged(pack.id).unwrap()));
+    assert!(store.bad_packs().iter().map(|pack| pack.set_aside).eq([true, true]));
+}
+
+#[test]
 fn a_gap_never_becomes_zeros() {
     let dir = tempfile::tempdir().unwrap();
     let (store, image, [pack, _]) = two_packs(dir.path());

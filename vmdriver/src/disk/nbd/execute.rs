@@ -8,6 +8,7 @@ use super::reply;
 use super::request::Action;
 use super::wire::Errno;
 use crate::disk::storage::volume::{Extent, Volume};
+use crate::disk::stream::client::POSTPONED;
 use crate::limits::{NBD_EXTENTS_MAX, NBD_INLINE_BYTES_MAX, NBD_REPLY_BYTES_MAX};
 
 /// Executes the request.
@@ -70,6 +71,8 @@ fn conclude(job: &Job, replies: &Replies, session: Session, result: io::Result<(
     match result {
         Ok(()) if session.structured => replies.send(&[&reply::done(job.request.cookie)]),
         Ok(()) => replies.send(&[&reply::simple(job.request.cookie, None)]),
+        // No other failure of a write has this number, by which the driver recognises QEMU's report.
+        Err(error) if error.kind() == POSTPONED => refuse(job, replies, session, Errno::NoSpace),
         Err(error) => refuse(job, replies, session, log(&error, job)),
     }
 }
@@ -158,13 +161,9 @@ fn postpone(error: &io::Error, job: &Job) -> Errno {
     Errno::NoSpace
 }
 
-/// Logs an error and maps it to an NBD error number.
+/// Logs an error, and returns its NBD error number.
 fn log(error: &io::Error, job: &Job) -> Errno {
     let (offset, bytes) = (job.request.offset, job.request.bytes);
     tracing::warn!(%error, offset, bytes, "NBD request failed");
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Errno::NoSpace,
-        io::ErrorKind::OutOfMemory => Errno::NoMemory,
-        _ => Errno::Io,
-    }
+    Errno::Io
 }

@@ -101,11 +101,9 @@ pub(crate) const STATUS_HOLE_ZERO: u32 = 3;
 pub(crate) enum Errno {
     /// Data cannot currently be read or written.
     Io = 5,
-    /// Out of memory.
-    NoMemory = 12,
     /// The request is invalid.
     Invalid = 22,
-    /// The host is out of space, or the request extends past the end of the disk.
+    /// QEMU must repeat the request, or it extends past the end of the disk.
     NoSpace = 28,
     /// The request is too large.
     Overflow = 75,

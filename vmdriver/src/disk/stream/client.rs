@@ -12,6 +12,9 @@ use crate::limits::{DISCARDS_PER_GRANT_MAX, DISK_BLOCK_BYTES, NBD_REQUEST_BYTES_
 use crate::spec::DiskChange;
 use crate::sys::unix_socket;
 
+/// The error of a write that the node has postponed until after a pause of the guest.
+pub(crate) const POSTPONED: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
 /// Consecutive records of a layer's stream.
 #[derive(Debug)]
 pub(crate) struct Batch {
@@ -161,13 +164,20 @@ impl HoldClient {
     }
 
     /// Waits until some of `wanted_bytes` may change, and returns how many: all of them, or whole blocks.
+    ///
+    /// # Errors
+    /// [`POSTPONED`], or if the node does not answer.
     pub(crate) fn admit(&self, change: DiskChange, wanted_bytes: u64) -> io::Result<u64> {
         let (mut credit, kind) = match change {
             DiskChange::Data => (self.data_credit.lock(), Kind::AdmitData),
             DiskChange::Zeros => (self.zero_credit.lock(), Kind::AdmitZeros),
         };
         if credit.blocks == 0 {
-            let blocks = (self.ask(kind)? / DISK_BLOCK_BYTES).max(1);
+            let granted_bytes = self.ask(kind)?;
+            if granted_bytes == 0 {
+                return Err(POSTPONED.into());
+            }
+            let blocks = (granted_bytes / DISK_BLOCK_BYTES).max(1);
             let price_min = if change == DiskChange::Zeros { blocks / DISCARDS_PER_GRANT_MAX } else { 0 };
             *credit = Credit { blocks, price_min };
         }

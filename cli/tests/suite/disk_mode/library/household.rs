@@ -8,6 +8,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::fs::{FallocateFlags, fallocate};
 use serde_json::Value;
+use sustain_testkit::cluster::try_wait;
 
 use super::{BLOCK, FIRST_BLOCK, Library, MIB, spawn};
 use crate::cluster::Cluster;
@@ -80,7 +81,7 @@ impl Library {
     pub(super) fn wait_until_pcs_are_safe(&self) {
         let pcs = || self.counter.live().into_iter().filter(|node| *node < self.disks.len());
         let is_safe = || pcs().all(|node| self.counter.safety(node) == "safe").then_some(());
-        if sustain_testkit::cluster::try_wait(self.counter.timeout, "safety", is_safe).is_err() {
+        if try_wait(self.counter.timeout, "safety", is_safe).is_err() {
             let verdicts: Vec<Value> = pcs().map(|node| self.counter.verdict(node)).collect();
             panic!("the service is not safe: {}\n{}", Value::from(verdicts), self.counter.logs());
         }
@@ -120,6 +121,10 @@ impl Library {
     /// The findings about the service and about the nodes, as a node reports them.
     pub(super) fn report(&self, node: usize) -> String {
         self.counter.admin(node, "/v1/status").unwrap_or_default().to_string()
+    }
+
+    pub(super) fn is_reported_soon(&self, node: usize, text: &str) -> bool {
+        try_wait(Duration::from_secs(8), text, || self.report(node).contains(text).then_some(())).is_ok()
     }
 
     pub(super) fn wait_for_report(&self, node: usize, text: &str) {

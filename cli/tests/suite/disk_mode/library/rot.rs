@@ -3,10 +3,8 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
-use rustix::io::Errno;
-
 use super::household::blocks;
-use super::{BLOCK, Library, MIB, REQUEST_BLOCKS, space};
+use super::{BLOCK, Library, MIB, POSTPONED, REQUEST_BLOCKS, space};
 use crate::counter::SERVICE;
 use crate::disk_mode::lost_file::{flip, lost, packs_by_size};
 use crate::layouts::in_namespaces;
@@ -61,7 +59,7 @@ impl Library {
         let read = self.counter.until("a read", || {
             let read =
                 self.connect().read(blocks.start * BLOCK, ((blocks.end - blocks.start) * BLOCK) as usize);
-            read.ok().filter(|read| *read != Err(Errno::NOSPC.raw_os_error() as u32))
+            read.ok().filter(|read| *read != Err(POSTPONED))
         });
         read.map(|found| self.expect(blocks.start, &found, &(0..0))).is_ok()
     }
@@ -79,8 +77,8 @@ fn loses_only_a_chunk(durability: &str) {
     let unreadable = library.compare_readable(blocks(0..24));
     assert!((1..=damaged * LOST_BLOCKS_MAX).contains(&unreadable.len()), "{unreadable:?}");
     library.write_mib(24..64);
-    library.wait_until_pcs_are_safe();
     let report = library.counter.until("the loss", || lost(&library.counter, 0));
+    library.counter.until("a ready standby", || (library.counter.verdict(0)["survives"] == 1).then_some(()));
     library.run(&["move", SERVICE, "node-2"]);
     assert_eq!(library.compare_readable(blocks(0..64)), unreadable, "{report}");
 

@@ -1,6 +1,6 @@
 //! Disks that the guest's own data fill.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Library;
 use super::household::{DATA_MIB, blocks, free_mib, leave_free};
@@ -47,7 +47,66 @@ fn guest_on_full_disks_stays_where_it_is_and_recovers_by_a_deletion() {
     });
 }
 
-/// Each pause completes the guest's queued writes, so only the guest's own writes show that a suspension ends them.
+/// Regression test: each checkpoint completed the guest's queued writes, which used up the reserve. The guest was then
+/// suspended, so that it neither answered nor deleted.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_that_never_stops_writing_keeps_answering_and_recovers_by_a_deletion() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[480; 3], "sync");
+        let boot = library.counter.read("/peek").1;
+        library.write_mib(400..440);
+        library.collect();
+        let write = "dd if=/dev/urandom of=/dev/vda bs=1M seek=$at count=8 conv=fsync";
+        library.counter.shell(&format!(
+            "setsid sh -c 'sleep 10; for at in $(seq 1 8 300); do [ -e /stop ] && break; {write}; done; \
+             touch /stopped' > /dd.log 2>&1 &"
+        ));
+        // The next primary has seen no command of an operator.
+        library.run(&["move", SERVICE, "node-2"]);
+        library.disks.iter().for_each(|disk| leave_free(disk, 72));
+        library.wait_for_report(0, SHORTAGE);
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(150) {
+            let asked = Instant::now();
+            library.counter.read("/count");
+            assert!(asked.elapsed() < SLOW, "{}", library.counter.logs());
+            std::thread::sleep(Duration::from_millis(200));
+        }
+
+        library
+            .counter
+            .shell("touch /stop; until [ -e /stopped ]; do sleep 1; done; blkdiscard -o 1048576 /dev/vda");
+        library.collect();
+        library.wait_until_pcs_are_safe();
+        assert!(library.write_mib(400..408) < SLOW);
+        assert_eq!((library.counter.primary(), library.counter.read("/peek").1), (1, boot));
+    });
+}
+
+/// The checkpoints have the postponed requests in the device state, and the successor must complete them.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_completes_its_postponed_writes_after_a_failover() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[280; 3], "sync");
+        let boot = library.counter.read("/peek").1;
+        let sum = library
+            .counter
+            .shell("dd if=/dev/urandom of=/noise bs=1M count=16 2> /dev/null; md5sum < /noise");
+        library.disks.iter().for_each(|disk| leave_free(disk, 46));
+        library.counter.shell("setsid dd if=/noise of=/dev/vda bs=1M seek=1 conv=fsync > /dd.log 2>&1 &");
+        library.wait_for_report(1, SHORTAGE);
+        assert!(!library.counter.shell("cat /dd.log").contains("records out"));
+        library.counter.kill(0);
+        library.disks.iter().for_each(|disk| leave_free(disk, 280));
+        assert_eq!(library.counter.read("/peek").1, boot);
+        library.counter.shell("until grep -q '^16+0 records out' /dd.log; do sleep 1; done");
+        let read = "dd if=/dev/vda bs=1M skip=1 count=16 iflag=direct 2> /dev/null | md5sum";
+        assert_eq!(library.counter.shell(read), sum);
+    });
+}
+
 fn is_held_before_the_disks_are_full(durability: &str) {
     let library = Library::on_pcs(&[280; 3], durability);
     let boot = library.counter.read("/peek").1;
@@ -83,7 +142,7 @@ fn guest_in_asynchronous_mode_is_held_before_the_disks_are_full() {
 #[ignore = "make test-library runs it"]
 fn guest_whose_burst_outruns_its_snapshots_is_saved_all_the_same() {
     in_namespaces(|| {
-        let mut library = Library::on_pcs(&[480; 3], "async");
+        let mut library = Library::on_pcs(&[560; 3], "async");
         library.run(&["service", "set", SERVICE, "--interval", "10m"]);
         library.write_mib(0..280);
         library.run(&["move", SERVICE, "node-2"]);
@@ -152,7 +211,7 @@ fn guest_is_safe_again_after_its_only_standby_has_filled_up() {
         library.delete_mib(0..152);
         library.collect();
         library.wait_until_pcs_are_safe();
-        library.run(&["move", SERVICE, "node-2"]);
+        library.fail_over();
         library.compare(blocks(0..160), &(0..0));
     });
 }

@@ -126,7 +126,11 @@ impl Household {
                 self.end_mib += 48;
                 self.library.write_mib(0..self.end_mib);
                 self.library.restart(standby);
-                self.library.wait_for_report(primary, "cannot take over");
+                // The standby may have made room by dropping old snapshots.
+                while !self.library.is_reported_soon(primary, "cannot take over") {
+                    self.library.write_mib(self.end_mib..self.end_mib + 16);
+                    self.end_mib += 16;
+                }
                 self.delete_all();
                 self.library.wait_until_pcs_are_safe();
             }
@@ -159,9 +163,8 @@ impl Household {
         self.write();
     }
 
-    /// Waits until all is safe and readable, and replaces the data that the status names.
+    /// Replaces the data that the status names, and waits until all is safe and readable.
     fn settle(&mut self, may_lose: bool) {
-        self.library.wait_until_pcs_are_safe();
         if may_lose {
             let unreadable = self.library.compare_readable(blocks(0..self.end_mib));
             assert!(unreadable.len() <= LOST_BLOCKS_MAX, "{unreadable:?}");
@@ -176,6 +179,7 @@ impl Household {
                 self.library.write(&mut client, block..block + 1).unwrap();
             }
         }
+        self.library.wait_until_pcs_are_safe();
         let is_whole = || self.library.compare_readable(blocks(0..self.end_mib)).is_empty().then_some(());
         self.library.counter.until("the repair", is_whole);
         let has_room = || (!self.library.report(self.primary()).contains(SHORTAGE)).then_some(());

@@ -186,8 +186,7 @@ impl Running {
                 self.throttle.sampled(now_ms, sampling, load, sample);
             }
         }
-        let mut decision = self.decide(now_ms, load);
-        decision.brake.is_suspended |= self.writing.has_overdrawn();
+        let decision = self.decide(now_ms, load);
         let held = self.vm.brakes().map(|brakes| brakes.take_held_time()).unwrap_or_default();
         if let Some(brakes) = self.vm.brakes() {
             brakes.apply(decision.brake);

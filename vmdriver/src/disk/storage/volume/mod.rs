@@ -24,8 +24,8 @@ use super::read_list::ReadList;
 use super::stack::Stack;
 use super::trim_queue::TrimQueue;
 use super::view::{Location, View};
-use crate::disk::stream::client::HoldClient;
-use crate::limits::{DISK_BLOCK_BYTES, TRIM_PORTION_BYTES};
+use crate::disk::stream::client::{HoldClient, POSTPONED};
+use crate::limits::{DISK_BLOCK_BYTES, TRIM_PORTION_BYTES, WRITE_REPEAT_TIME};
 use crate::spec::DiskChange;
 
 /// Number of chunk locks. Chunks are assigned to them round-robin.
@@ -53,6 +53,8 @@ pub(crate) struct Volume {
     syncs: bool,
     /// The number of evictions so far.
     evictions: AtomicU64,
+    /// Until then, a write may be the repetition of a postponed one.
+    repeats_until: Mutex<Option<Instant>>,
     /// The source of evicted blocks.
     pub(crate) fetcher: Option<Arc<Fetcher>>,
     pub(crate) hold: HoldClient,
@@ -73,6 +75,7 @@ impl Volume {
             stripes,
             syncs,
             evictions: AtomicU64::new(0),
+            repeats_until: Mutex::default(),
             fetcher: None,
             hold,
             read_hold: ReadHold::default(),
@@ -222,17 +225,39 @@ impl Volume {
     /// of the data may have been written.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.trims.cancel(offset..offset + bytes.len() as u64);
-        let mut at = offset;
-        let mut rest = bytes;
+        let done = self.repeated_bytes(offset, bytes);
+        let mut at = offset + done as u64;
+        let mut rest = &bytes[done..];
         while !rest.is_empty() {
             let end = (at / WRITE_BYTES_MAX + 1) * WRITE_BYTES_MAX;
-            let admitted = self.hold.admit(DiskChange::Data, (end - at).min(rest.len() as u64))?;
-            let (part, later) = rest.split_at(admitted as usize);
+            let admitted = self.hold.admit(DiskChange::Data, (end - at).min(rest.len() as u64));
+            if admitted.as_ref().is_err_and(|error| error.kind() == POSTPONED) {
+                *self.repeats_until.lock() = Some(Instant::now() + WRITE_REPEAT_TIME);
+            }
+            let (part, later) = rest.split_at(admitted? as usize);
             self.write_part(at, part)?;
             at += part.len() as u64;
             rest = later;
         }
         Ok(())
+    }
+
+    /// The start of a write that an earlier attempt has completed. Without it, a slow write that every pause
+    /// interrupts would never end.
+    fn repeated_bytes(&self, offset: u64, bytes: &[u8]) -> usize {
+        if self.repeats_until.lock().is_none_or(|until| Instant::now() > until) {
+            return 0;
+        }
+        let mut buffer = [0; DISK_BLOCK_BYTES as usize];
+        let mut done = 0;
+        for block in bytes.chunks(buffer.len()) {
+            let present = &mut buffer[..block.len()];
+            if self.read(offset + done as u64, present).is_err() || present != block {
+                break;
+            }
+            done += block.len();
+        }
+        done
     }
 
     /// Writes whole blocks if that needs no wait for the node. Returns `None` otherwise, and then changes nothing.
