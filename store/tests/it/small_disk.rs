@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
-use sustain_store::{KeySource, NoProgress, Store, StoreOptions};
+use sustain_store::internal::prepare_thorough_rebase;
+use sustain_store::{KeySource, NoProgress, RebaseOptions, Store, StoreOptions};
 
 use crate::common::*;
 
@@ -134,4 +135,21 @@ fn scattered_overwrites_fit_beside_data_that_fills_four_fifths_of_the_disk() {
 #[test]
 fn compaction_does_not_fill_the_disk_with_copies_of_what_a_pin_keeps() {
     fill_and_overwrite(768, true);
+}
+
+/// Regression test: the collection copied the deleted data into a delta for the pin, and failed for lack of space.
+#[test]
+fn a_collection_rewrites_a_retained_snapshot_only_if_that_fits() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disk, store) = Small::with_store(directory.path(), 64 * MIB as u64);
+    let kept = regions(&[("disk", noise(1, 48 * MIB))]);
+    push(&store, "mail", &kept);
+    let pinned = store.snapshots(None).unwrap()[0].id;
+    store.pin(pinned, &"kept".parse().unwrap()).unwrap();
+    push(&store, "mail", &regions(&[("disk", vec![0; 48 * MIB])]));
+    let options = RebaseOptions::default();
+    let prepared = prepare_thorough_rebase(&store, &service("mail"), options, &NoProgress).unwrap();
+    assert!(disk.used_bytes() < disk.bytes.load(SeqCst), "the collection needs {} bytes", disk.used_bytes());
+    prepared.commit(Duration::ZERO).unwrap();
+    assert!(restore(&store, store.pins().unwrap()[0].snapshot.unwrap()) == kept);
 }

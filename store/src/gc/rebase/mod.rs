@@ -6,6 +6,7 @@ pub(crate) mod report;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{KeyId, PackRef, ServiceName, SnapshotId, StoreFormat};
 
 use super::decision::{Decision, Goal, Sparing};
@@ -280,6 +281,9 @@ impl PreparedRebase {
             Purpose::Collection => limits::COLLECTED_CHUNKS_MAX,
             Purpose::Rebase | Purpose::Upgrade => limits::REWRITTEN_CHUNKS_MAX,
         };
+        // A rewritten snapshot has copies of its chunks, and the originals are freed only after the commit.
+        let chunks =
+            chunks.min(self.catalog.free_bytes() / limits::COMPACTION_SPACE_DIVISOR / CHUNK_BYTES as u64);
         // While a key change is paused, the base keeps the old packs anyway.
         let key = if reencryption == Reencryption::Paused { None } else { Some(key) };
         self.sparing.generations = staying(state, (promoted, key), &older, chunks);

@@ -30,14 +30,12 @@ impl Library {
         self.large_packs(primary).into_iter().filter(|pack| !earlier.contains(pack)).collect()
     }
 
-    /// Waits until these nodes have all large packs of the primary.
-    pub(super) fn wait_for_copies(&self, nodes: &[usize]) {
-        let names = |node| -> Vec<_> {
-            self.large_packs(node).iter().map(|pack| pack.file_name().map(ToOwned::to_owned)).collect()
-        };
+    /// Waits until these nodes have the packs, or a rebase has replaced them.
+    pub(super) fn wait_for_copies(&self, packs: &[PathBuf], nodes: &[usize]) {
         let has_all = |node: &usize| {
-            let copies = names(*node);
-            names(self.counter.primary()).iter().all(|name| copies.contains(name))
+            let copies = self.large_packs(*node);
+            let is_copied = |pack: &PathBuf| copies.iter().any(|copy| copy.file_name() == pack.file_name());
+            packs.iter().all(|pack| is_copied(pack) || !pack.exists())
         };
         self.counter.until("the copies", || nodes.iter().all(has_all).then_some(()));
     }
@@ -108,7 +106,7 @@ fn guest_gets_its_lost_chunk_back_from_the_standby_that_returns() {
     in_namespaces(|| {
         let mut library = Library::on_pcs(&[420; 2], "disk");
         let packs = library.write_and_evict(0..24);
-        library.wait_for_copies(&[1]);
+        library.wait_for_copies(&packs, &[1]);
         library.counter.kill(1);
         packs.iter().for_each(|pack| drop(flip(pack).unwrap()));
         assert_ne!(library.compare_readable(blocks(0..24)), [0; 0]);

@@ -1,5 +1,7 @@
 //! Disks that the guest's own data fill.
 
+use std::process::Command;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use super::Library;
@@ -15,12 +17,32 @@ const SLOW: Duration = Duration::from_secs(5);
 impl Library {
     /// Writes from this MiB on until a node reports the shortage, and returns the end.
     pub(super) fn fill_up(&mut self, from_mib: u64, node: usize) -> u64 {
+        let progress = self.attend_stalls();
         for mib in from_mib..DATA_MIB {
+            progress.send(()).unwrap();
             if self.write_mib(mib..mib + 1) > SLOW && self.report(node).contains(SHORTAGE) {
                 return mib + 1;
             }
         }
         panic!("the disks have not filled\n{}", self.counter.logs());
+    }
+
+    /// Runs a command in the guest, as the status advises, whenever the returned sender is silent for long.
+    fn attend_stalls(&self) -> Sender<()> {
+        let primary = self.counter.primary();
+        let mut exec = self.disks[primary].wrap(&Command::new(&self.counter.programs[0]));
+        exec.args(["exec", SERVICE, "--config"]).arg(self.counter.config(primary)).args(["--", "true"]);
+        let (progress, reports) = channel();
+        std::thread::spawn(move || {
+            loop {
+                match reports.recv_timeout(4 * SLOW) {
+                    Ok(()) => {}
+                    Err(RecvTimeoutError::Timeout) => println!("a write has stalled: {:?}", exec.output()),
+                    Err(RecvTimeoutError::Disconnected) => return,
+                }
+            }
+        });
+        progress
     }
 }
 

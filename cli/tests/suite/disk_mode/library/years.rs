@@ -90,7 +90,7 @@ impl Household {
         match trouble {
             Trouble::RotWithCopies | Trouble::RotWhileAway => {
                 let pack = self.write();
-                self.library.wait_for_copies(&self.pcs());
+                self.library.wait_for_copies(pack.as_slice(), &self.pcs());
                 if trouble == Trouble::RotWhileAway {
                     self.library.counter.kill(standby);
                 }
@@ -136,6 +136,8 @@ impl Household {
             }
             Trouble::Burst => {
                 self.library.run(&["service", "set", SERVICE, "--durability=async", "--interval=10m"]);
+                // A handover would not pause this test's writes, as it does those of a guest.
+                self.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 220));
                 leave_free(&self.library.disks[primary], 200);
                 self.end_mib = self.end_mib.max(110);
                 self.library.write_mib(0..self.end_mib);

@@ -20,6 +20,7 @@ use super::Stager;
 use crate::limits;
 use crate::logic::pacing::PaceSettings;
 use crate::replica::scrub::ScrubWatch;
+use crate::service::output::Signals;
 use crate::service::vm::messages::VmReport;
 use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
 
@@ -95,6 +96,7 @@ struct Fixture {
     scrub: Arc<ScrubWatch>,
     interrupted: Arc<AtomicBool>,
     peers: Arc<Peers>,
+    signals: Arc<Signals>,
     step_bytes: usize,
 }
 
@@ -134,6 +136,7 @@ impl Fixture {
             scrub: Arc::default(),
             interrupted: Arc::default(),
             peers: Arc::default(),
+            signals: Arc::default(),
             step_bytes: 4_096,
         }
     }
@@ -168,7 +171,7 @@ impl Fixture {
             store: self.store.clone(),
             scrub: self.scrub.clone(),
             pace: PaceSettings { interval_ms: 1, idle_interval_ms: 1, sees_all_traffic: true },
-            signals: Arc::default(),
+            signals: self.signals.clone(),
             stager: self.peers.clone(),
             policy: RebasePolicy { deltas: rebase_after, ..RebasePolicy::default() },
             rebases_early: false,
@@ -553,4 +556,27 @@ fn an_aged_generation_is_rebased_only_if_that_frees_space() {
     running.collect_if_due(&mut Vec::new());
     fixture.wait(&mut running);
     assert!(fixture.store.packs_bytes() < 2 << 20);
+}
+
+/// Regression test: `gc` waited for ever if the only standby filled up while the new base was sent to it.
+#[test]
+fn a_collection_stops_waiting_for_peers_that_have_filled_up() {
+    let fixture = Fixture { step_bytes: 64 << 10, ..Fixture::new() };
+    fixture.peers.is_slow.store(true, Ordering::Release);
+    let mut running = fixture.running(4 << 20, 200);
+    fixture.signals.set_durable_seq(Some(0));
+    for _ in 0..30 {
+        fixture.save(&mut running).unwrap();
+    }
+    let (answer, mut answered) = tokio::sync::oneshot::channel();
+    running.collect(answer);
+    fixture.save(&mut running).unwrap();
+    running.collect_if_due(&mut Vec::new());
+    while fixture.peers.staged.lock().is_empty() {
+        assert!(running.is_rebasing() && fixture.poll(&mut running).is_none());
+    }
+    fixture.signals.set_durable_seq(None);
+    running.collect_if_due(&mut Vec::new());
+    fixture.wait(&mut running);
+    assert!(answered.try_recv().unwrap().is_ok());
 }

@@ -8,7 +8,7 @@ use super::{Phase, Running, known_snapshots};
 use crate::limits::AGED_GENERATION_MS;
 use crate::service::types::requests::Freed;
 use crate::service::vm::messages::VmReport;
-use crate::service::vm::rebase::Occasion;
+use crate::service::vm::rebase::{BackgroundRebase, Occasion};
 
 /// The time between two looks for the durable snapshot that a collection needs.
 const LOOK_INTERVAL_MS: u64 = 250;
@@ -92,6 +92,10 @@ impl Running {
     /// Begins the rebase for an operator's request or for an aged generation, if one is due.
     pub(in crate::service::vm) fn collect_if_due(&mut self, reports: &mut Vec<VmReport>) {
         let now_ms = self.clock.now_ms();
+        // A peer that has filled up meanwhile may need the rebase's commit to get its room back.
+        if self.collecting.is_requested() && !self.settings.signals.has_peers() {
+            self.rebase.iter().for_each(BackgroundRebase::hurry);
+        }
         if now_ms < self.collecting.due_ms || self.rebase.is_some() {
             return;
         }
