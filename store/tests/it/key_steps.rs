@@ -7,7 +7,7 @@ use std::time::Duration;
 use sustain_proto::internal::{CapabilitySet, needed_keys};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{KeyId, SnapshotId};
-use sustain_store::internal::enable_capabilities;
+use sustain_store::internal::{enable_capabilities, prepare_thorough_rebase};
 use sustain_store::{NoProgress, RebaseOptions, RebaseReport, Secret, Store};
 
 use crate::common::*;
@@ -182,4 +182,27 @@ fn a_key_change_waits_while_a_copy_of_the_retained_data_would_not_fit() {
         pair.rebase(None);
     }
     assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
+}
+
+/// Regression test: the collection re-encrypted the deleted data for the pin, and failed for lack of space.
+#[test]
+fn a_collection_after_a_deletion_fits_while_a_key_changes() {
+    for free_mib in [2, 8, 16] {
+        let mut pair = Pair::new(CapabilitySet::all());
+        pair.use_keys(1..=2);
+        pair.change();
+        pair.data[PART_BYTES..].fill(0);
+        pair.push();
+        pair.disk.bytes.store(pair.disk.used_bytes() + free_mib * MIB, SeqCst);
+        for _ in 0..3 {
+            pair.change();
+            let options = RebaseOptions { is_followed: true, ..RebaseOptions::default() };
+            let prepared = prepare_thorough_rebase(&pair.primary, &service("mail"), options, &NoProgress);
+            assert!(pair.disk.used_bytes() < pair.disk.bytes.load(SeqCst), "{free_mib} MiB do not suffice");
+            prepared.unwrap().commit(Duration::ZERO).unwrap();
+        }
+        pair.disk.bytes.store(200 * MIB, SeqCst);
+        pair.step();
+        assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
+    }
 }
