@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::ops::Range;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::fs::{FallocateFlags, fallocate};
-use serde_json::Value;
 use sustain_testkit::cluster::try_wait;
 
 use super::{BLOCK, FIRST_BLOCK, Library, MIB, spawn};
@@ -78,13 +78,33 @@ impl Library {
         library
     }
 
+    /// The running nodes, except for a witness.
+    pub(super) fn pcs(&self) -> Vec<usize> {
+        self.counter.live().into_iter().filter(|node| *node < self.disks.len()).collect()
+    }
+
+    pub(super) fn are_pcs_safe_within(&self, timeout: Duration) -> bool {
+        let is_safe = || self.pcs().iter().all(|node| self.counter.safety(*node) == "safe").then_some(());
+        try_wait(timeout, "safety", is_safe).is_ok()
+    }
+
     pub(super) fn wait_until_pcs_are_safe(&self) {
-        let pcs = || self.counter.live().into_iter().filter(|node| *node < self.disks.len());
-        let is_safe = || pcs().all(|node| self.counter.safety(node) == "safe").then_some(());
-        if try_wait(self.counter.timeout, "safety", is_safe).is_err() {
-            let verdicts: Vec<Value> = pcs().map(|node| self.counter.verdict(node)).collect();
-            panic!("the service is not safe: {}\n{}", Value::from(verdicts), self.counter.logs());
+        if !self.are_pcs_safe_within(self.counter.timeout) {
+            let reports: Vec<String> =
+                self.pcs().into_iter().map(|node| self.usage(node) + &self.report(node)).collect();
+            panic!("the service is not safe:\n{}\n{}", reports.join("\n"), self.counter.logs());
         }
+    }
+
+    /// The space of a node's directories.
+    fn usage(&self, node: usize) -> String {
+        let mut du = Command::new("du");
+        du.current_dir(self.disks[node].outside_path()).args(["-am", "--threshold=2M", "store", "run"]);
+        format!(
+            "{} MiB free\n{}",
+            free_mib(&self.disks[node]),
+            String::from_utf8_lossy(&du.output().unwrap().stdout)
+        )
     }
 
     /// Writes these MiB in files of 1 MiB, and returns the longest time that one has taken.

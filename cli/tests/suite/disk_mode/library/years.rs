@@ -3,13 +3,13 @@
 //! chunks that had no good copy anywhere.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::household::{blocks, leave_free, mount_with_room};
+use super::household::{blocks, free_mib, leave_free, mount_with_room};
 use super::rot::LOST_BLOCKS_MAX;
 use super::space::SHORTAGE;
 use super::{BLOCK, Library, spawn};
@@ -20,6 +20,7 @@ use crate::seeds::number;
 
 const FREE_MIB: u64 = 420;
 const TROUBLES_PER_SEED: usize = 3;
+const KEY_PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trouble {
@@ -51,6 +52,7 @@ struct Household {
     library: Library,
     random: StdRng,
     has_witness: bool,
+    last_chore: Option<Chore>,
     /// The MiB from this one on have not been written.
     end_mib: u64,
 }
@@ -60,13 +62,9 @@ impl Household {
         self.library.counter.primary()
     }
 
-    fn pcs(&self) -> Vec<usize> {
-        self.library.counter.live().into_iter().filter(|node| *node < self.library.disks.len()).collect()
-    }
-
     fn standby(&mut self) -> usize {
         let primary = self.primary();
-        let standbys: Vec<usize> = self.pcs().into_iter().filter(|node| *node != primary).collect();
+        let standbys: Vec<usize> = self.library.pcs().into_iter().filter(|node| *node != primary).collect();
         *standbys.choose(&mut self.random).unwrap()
     }
 
@@ -83,6 +81,19 @@ impl Household {
         self.end_mib = 0;
     }
 
+    /// Deletes all data on full disks, and waits until the nodes have recovered.
+    fn recover_from_full_disks(&mut self) {
+        self.delete_all();
+        // A standby drops nothing until it has the guest's memory under the new key, so it may need space from others.
+        if self.last_chore == Some(Chore::ChangeKey) && !self.library.are_pcs_safe_within(KEY_PATIENCE) {
+            println!("freeing space for a key change");
+            for disk in self.library.pcs().into_iter().map(|node| &self.library.disks[node]) {
+                leave_free(disk, free_mib(disk) + 24);
+            }
+        }
+        self.library.wait_until_pcs_are_safe();
+    }
+
     /// Causes a trouble, and returns whether data may be lost.
     fn suffer(&mut self, trouble: Trouble, chore: Chore) -> bool {
         let primary = self.primary();
@@ -90,7 +101,7 @@ impl Household {
         match trouble {
             Trouble::RotWithCopies | Trouble::RotWhileAway => {
                 let pack = self.write();
-                self.library.wait_for_copies(pack.as_slice(), &self.pcs());
+                self.library.wait_for_copies(pack.as_slice(), &self.library.pcs());
                 if trouble == Trouble::RotWhileAway {
                     self.library.counter.kill(standby);
                 }
@@ -105,20 +116,20 @@ impl Household {
                 let victim = if self.random.random() { primary } else { standby };
                 self.write();
                 self.library.disks[victim].fail();
-                let others: Vec<usize> = self.pcs().into_iter().filter(|node| *node != victim).collect();
+                let others: Vec<usize> =
+                    self.library.pcs().into_iter().filter(|node| *node != victim).collect();
                 self.library.counter.until("a primary", || self.library.counter.find_primary(others.clone()));
                 self.library.counter.kill(victim);
                 self.library.disks[victim].repair();
                 self.library.restart(victim);
             }
             Trouble::FullDisks => {
-                self.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 72));
+                self.library.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 72));
                 let boot = self.library.counter.read("/peek").1;
                 self.end_mib = self.library.fill_up(self.end_mib, primary);
                 self.library.compare(blocks(0..self.end_mib), &(0..0));
-                self.delete_all();
+                self.recover_from_full_disks();
                 assert_eq!((self.primary(), self.library.counter.read("/peek").1), (primary, boot));
-                self.library.wait_until_pcs_are_safe();
             }
             Trouble::FullStandby => {
                 self.library.counter.kill(standby);
@@ -131,13 +142,12 @@ impl Household {
                     self.library.write_mib(self.end_mib..self.end_mib + 16);
                     self.end_mib += 16;
                 }
-                self.delete_all();
-                self.library.wait_until_pcs_are_safe();
+                self.recover_from_full_disks();
             }
             Trouble::Burst => {
                 self.library.run(&["service", "set", SERVICE, "--durability=async", "--interval=10m"]);
                 // A handover would not pause this test's writes, as it does those of a guest.
-                self.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 220));
+                self.library.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 220));
                 leave_free(&self.library.disks[primary], 200);
                 self.end_mib = self.end_mib.max(110);
                 self.library.write_mib(0..self.end_mib);
@@ -150,7 +160,7 @@ impl Household {
         if self.library.counter.nodes[standby].is_none() {
             self.library.restart(standby);
         }
-        self.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], FREE_MIB));
+        self.library.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], FREE_MIB));
         trouble == Trouble::RotWithoutCopy && self.has_witness
     }
 
@@ -189,6 +199,7 @@ impl Household {
     }
 
     fn tend(&mut self, chore: Chore) {
+        self.last_chore = Some(chore);
         match chore {
             Chore::Rebase => self.library.collect(),
             Chore::ChangeKey => {
@@ -228,7 +239,8 @@ fn live(seed: u64) {
     const CHORES: [Chore; 4] = [Chore::Rebase, Chore::ChangeKey, Chore::Drain, Chore::ReplaceNode];
     let has_witness = seed % 2 == 0;
     let library = Library::on_pcs(&[FREE_MIB; 3][usize::from(has_witness)..], "disk");
-    let mut household = Household { library, random: StdRng::seed_from_u64(seed), has_witness, end_mib: 0 };
+    let mut household =
+        Household { library, random: StdRng::seed_from_u64(seed), has_witness, last_chore: None, end_mib: 0 };
     for _ in 0..TROUBLES_PER_SEED {
         let trouble = *TROUBLES.choose(&mut household.random).unwrap();
         let chore = *CHORES.choose(&mut household.random).unwrap();
