@@ -122,7 +122,8 @@ impl Liar {
                     let _ = send.write_all(&raw).await;
                 }
             }
-            Request::GetRanges { ranges } => {
+            // Wrong bytes would add to the score, and could be the violation that the ban names.
+            Request::GetRanges { ranges } if self.lie != Lie::Lists => {
                 for range in ranges {
                     let _ = send.write_all(&vec![3; range.bytes as usize]).await;
                 }

@@ -165,7 +165,15 @@ pub fn collect(
     progress: &dyn Progress,
 ) -> Result<GcReport, Failure> {
     let (now_ms, pace) = (clock::wall_ms(), pace(is_followed));
-    let options = RebaseOptions { promote: None, retention, now_ms, policy, pace, is_followed };
+    let options = RebaseOptions {
+        promote: None,
+        retention,
+        now_ms,
+        policy,
+        pace,
+        is_followed,
+        replica_free_bytes: None,
+    };
     let failed = |error| failed(store, service, &error);
     let prepared = store.prepare_gc(service, options, progress).map_err(failed)?;
     let report = if dry_run { prepared.preview() } else { prepared.commit(limits::REBASE_PATIENCE) };

@@ -46,8 +46,9 @@ pub(crate) struct BaseOptions<'a> {
     /// The older snapshots that the rebase keeps.
     pub(crate) held: Vec<Held>,
     pub(crate) policy: &'a RebasePolicy,
-    /// Whether only the free space limits compaction.
+    /// Whether only `copied_bytes_max` limits compaction.
     pub(crate) is_thorough: bool,
+    pub(crate) copied_bytes_max: u64,
     pub(crate) pace: Pace,
     pub(crate) progress: &'a dyn Progress,
 }
@@ -78,7 +79,17 @@ pub(crate) struct Draft {
 impl Draft {
     /// Writes a new base with the contents of the promoted snapshot.
     pub(crate) fn begin(promoted: View, options: BaseOptions<'_>) -> Result<Self, RebaseError> {
-        let BaseOptions { key, reencryption, format, held, policy, is_thorough, pace, progress } = options;
+        let BaseOptions {
+            key,
+            reencryption,
+            format,
+            held,
+            policy,
+            is_thorough,
+            copied_bytes_max,
+            pace,
+            progress,
+        } = options;
         let mut tools = Tools::new(&promoted.catalog, key, pace);
         tools.keeps_former_keys = matches!(reencryption, Reencryption::Step(_) | Reencryption::Paused);
         // What is on disk must be verified rather than an earlier read. Format 2 verifies only self-contained chunks
@@ -100,7 +111,7 @@ impl Draft {
                 if let Reencryption::Step(bytes) = reencryption {
                     writer.reencrypt(&mut tools, &promoted.regions, bytes, compaction)?;
                 } else if old.remote.is_none() && old.key == tools.key {
-                    writer.compact(&mut tools, &promoted.regions, compaction)?;
+                    writer.compact(&mut tools, &promoted.regions, copied_bytes_max, compaction)?;
                 }
                 writer.finish(&mut tools, &promoted.regions)?
             }

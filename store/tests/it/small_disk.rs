@@ -153,3 +153,21 @@ fn a_collection_rewrites_a_retained_snapshot_only_if_that_fits() {
     prepared.commit(Duration::ZERO).unwrap();
     assert!(restore(&store, store.pins().unwrap()[0].snapshot.unwrap()) == kept);
 }
+
+/// Regression test: a full standby could not fetch the copies, without which it frees nothing.
+#[test]
+fn a_collection_copies_only_what_the_fullest_replica_can_fetch() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_, store) = Small::with_store(directory.path(), u64::MAX);
+    let mut data = noise(1, 48 * MIB);
+    push(&store, "mail", &regions(&[("disk", data.clone())]));
+    data.chunks_mut(MIB).for_each(|part| part[..MIB / 4 * 3].fill(0));
+    push(&store, "mail", &regions(&[("disk", data)]));
+    let copied_bytes = |replica_free_bytes| {
+        let options = RebaseOptions { replica_free_bytes, ..RebaseOptions::default() };
+        let prepared = prepare_thorough_rebase(&store, &service("mail"), options, &NoProgress).unwrap();
+        prepared.preview().unwrap().bytes_rewritten
+    };
+    assert!(copied_bytes(None) > 8 * MIB as u64);
+    assert!(copied_bytes(Some(8 * MIB as u64)) < 4 * MIB as u64);
+}

@@ -59,6 +59,8 @@ pub struct RebaseOptions {
     /// Whether other nodes replicate this store. They prune only entire generations, so dropping any snapshot starts
     /// a new one.
     pub is_followed: bool,
+    /// The free space of the fullest of those nodes, which needs the rebase's copies before it can free anything.
+    pub replica_free_bytes: Option<u64>,
 }
 
 /// The operation that a rebase serves.
@@ -243,8 +245,18 @@ impl PreparedRebase {
             let (policy, is_short) = adapted(policy, &catalog, state, promoted);
             let held = decision.held();
             let is_thorough = is_short || purpose == Purpose::Collection;
-            let options =
-                BaseOptions { key, reencryption, format, held, policy: &policy, is_thorough, pace, progress };
+            let copied_bytes_max = self.copied_bytes_max();
+            let options = BaseOptions {
+                key,
+                reencryption,
+                format,
+                held,
+                policy: &policy,
+                is_thorough,
+                copied_bytes_max,
+                pace,
+                progress,
+            };
             self.draft = Some(Draft::begin(view, options)?);
         } else {
             // The snapshots that could replace it are about to be dropped.
@@ -252,6 +264,12 @@ impl PreparedRebase {
             Fold { view: &view, from, keeps: &|_, _| true, progress }.check(pace)?;
         }
         self.describe(state, promoted, &decision, progress).map(drop)
+    }
+
+    /// The most that may be copied to free space, because the originals stay until the commit.
+    fn copied_bytes_max(&self) -> u64 {
+        let free_bytes = self.catalog.free_bytes().min(self.options.replica_free_bytes.unwrap_or(u64::MAX));
+        free_bytes / limits::COMPACTION_SPACE_DIVISOR
     }
 
     /// Chooses the snapshots that are not rewritten, given the key and the format of the generation to be.
@@ -281,9 +299,7 @@ impl PreparedRebase {
             Purpose::Collection => limits::COLLECTED_CHUNKS_MAX,
             Purpose::Rebase | Purpose::Upgrade => limits::REWRITTEN_CHUNKS_MAX,
         };
-        // A rewritten snapshot has copies of its chunks, and the originals are freed only after the commit.
-        let chunks =
-            chunks.min(self.catalog.free_bytes() / limits::COMPACTION_SPACE_DIVISOR / CHUNK_BYTES as u64);
+        let chunks = chunks.min(self.copied_bytes_max() / CHUNK_BYTES as u64);
         // While a key change is paused, the base keeps the old packs anyway.
         let key = if reencryption == Reencryption::Paused { None } else { Some(key) };
         self.sparing.generations = staying(state, (promoted, key), &older, chunks);

@@ -78,10 +78,9 @@ impl TreeWriter {
         &mut self,
         tools: &mut Tools,
         regions: &[Region],
+        bytes_max: u64,
         settings: Compaction<'_>,
     ) -> Result<(), PushError> {
-        // The emptied packs are freed only after the commit, or once no retained snapshot needs them.
-        let bytes_max = tools.catalog.free_bytes() / limits::COMPACTION_SPACE_DIVISOR;
         let is_worthwhile = self.list.choose_victims(settings.keeps, self.first_own, bytes_max)?;
         let budget = match settings.is_thorough {
             true => Budget { leaves: u64::MAX, bytes: u64::MAX },

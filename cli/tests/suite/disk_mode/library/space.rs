@@ -1,7 +1,7 @@
 //! Disks that the guest's own data fill.
 
 use std::process::Command;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use super::Library;
@@ -19,7 +19,7 @@ impl Library {
     pub(super) fn fill_up(&mut self, from_mib: u64, node: usize) -> u64 {
         let progress = self.attend_stalls();
         for mib in from_mib..DATA_MIB {
-            progress.send(()).unwrap();
+            let _ = progress.try_send(());
             if self.write_mib(mib..mib + 1) > SLOW && self.report(node).contains(SHORTAGE) {
                 return mib + 1;
             }
@@ -28,11 +28,11 @@ impl Library {
     }
 
     /// Runs a command in the guest, as the status advises, whenever the returned sender is silent for long.
-    fn attend_stalls(&self) -> Sender<()> {
+    fn attend_stalls(&self) -> SyncSender<()> {
         let primary = self.counter.primary();
         let mut exec = self.disks[primary].wrap(&Command::new(&self.counter.programs[0]));
         exec.args(["exec", SERVICE, "--config"]).arg(self.counter.config(primary)).args(["--", "true"]);
-        let (progress, reports) = channel();
+        let (progress, reports) = sync_channel(1);
         std::thread::spawn(move || {
             loop {
                 match reports.recv_timeout(4 * SLOW) {

@@ -20,7 +20,7 @@ use crate::seeds::number;
 
 const FREE_MIB: u64 = 420;
 const TROUBLES_PER_SEED: usize = 3;
-const KEY_PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trouble {
@@ -84,8 +84,13 @@ impl Household {
     /// Deletes all data on full disks, and waits until the nodes have recovered.
     fn recover_from_full_disks(&mut self) {
         self.delete_all();
+        // The first collection keeps the newest durable snapshot, which a full standby may not have replaced yet.
+        if !self.library.are_pcs_safe_within(PATIENCE) {
+            println!("collecting again");
+            self.library.collect();
+        }
         // A standby drops nothing until it has the guest's memory under the new key, so it may need space from others.
-        if self.last_chore == Some(Chore::ChangeKey) && !self.library.are_pcs_safe_within(KEY_PATIENCE) {
+        if self.last_chore == Some(Chore::ChangeKey) && !self.library.are_pcs_safe_within(PATIENCE) {
             println!("freeing space for a key change");
             for disk in self.library.pcs().into_iter().map(|node| &self.library.disks[node]) {
                 leave_free(disk, free_mib(disk) + 24);

@@ -727,7 +727,7 @@ impl Running {
     fn growth(&mut self) -> Option<Growth> {
         let store = self.settings.store.clone();
         let service = self.settings.service.clone();
-        let options = self.rebase_options(None);
+        let options = self.rebase_options(None, Occasion::Growth);
         let growth = self.beside_checkpoints(|| store.growth(&service, &options)).ok()?;
         growth
             .inspect_err(|error| tracing::debug!(error = error_chain(error), "cannot measure the generation"))
@@ -751,11 +751,22 @@ impl Running {
         self.generation.is_due(growth.as_ref())
     }
 
-    fn rebase_options(&self, promote: Option<SnapshotId>) -> RebaseOptions {
+    fn rebase_options(&self, promote: Option<SnapshotId>, occasion: Occasion) -> RebaseOptions {
         let SnapshotSettings { policy, retention, .. } = self.settings;
         // It runs at background priority beside the VM.
         let pace = Pace::Behind;
-        RebaseOptions { promote, retention, now_ms: clock::wall_ms(), policy, pace, is_followed: true }
+        // A standby that stays full must not keep this node's own rebases from compacting.
+        let replica_free_bytes =
+            if occasion == Occasion::Collection { self.settings.signals.replica_free_bytes() } else { None };
+        RebaseOptions {
+            promote,
+            retention,
+            now_ms: clock::wall_ms(),
+            policy,
+            pace,
+            is_followed: true,
+            replica_free_bytes,
+        }
     }
 
     /// A rebase bounds the size of a generation's deltas and of its manifests. The newest *durable* snapshot becomes
@@ -805,7 +816,13 @@ impl Running {
         let is_lonely = occasion == Occasion::Collection && !self.settings.signals.has_peers();
         let is_staged = !is_lonely && self.may_stage() && store.format().allows_staging();
         let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
-        match BackgroundRebase::start(store, service, self.rebase_options(promoted), occasion, staging) {
+        match BackgroundRebase::start(
+            store,
+            service,
+            self.rebase_options(promoted, occasion),
+            occasion,
+            staging,
+        ) {
             Ok(rebase) => {
                 self.generation.rebase_begun();
                 self.collecting.rebase_begun(self.clock.now_ms());
