@@ -2,7 +2,6 @@
 //! the oldest packs, and frees their space for the next.
 
 use sustain_proto::internal::{Capability, former_keys};
-use sustain_proto::limits::CHUNK_BYTES;
 
 use super::space::retained_bytes;
 use crate::limits::{COMPACTION_SPACE_DIVISOR, KEY_STEP_BYTES_MIN, KEY_STEP_RESERVE_DIVISOR};
@@ -32,22 +31,26 @@ impl Reencryption {
         // Each step may write these again.
         let retained_bytes = retained_bytes(catalog, state, promoted);
         let base = promoted.manifest.base().and_then(|base| state.snapshots.get(&base));
-        let base_bytes = base.map_or(0, |base| base.manifest.packs_bytes());
-        let bytes = promoted.manifest.packs_bytes() + base_bytes;
+        let bytes = promoted.manifest.packs_bytes() + base.map_or(0, |base| base.manifest.packs_bytes());
         let free_bytes = catalog.free_bytes();
         let is_allowed =
             promoted.manifest.v2.is_some() && catalog.capabilities.get().has(Capability::KeySteps);
         if !has_begun && (!is_allowed || bytes + retained_bytes <= free_bytes / 2) {
             return Self::Whole;
         }
-        // A retained snapshot may also need all of the base that the promoted one has overwritten or deleted.
-        let changed_chunks = promoted.manifest.v2.as_ref().map_or(0, |v2| v2.chunks);
-        let released_bytes = base_bytes.min(changed_chunks.saturating_mul(CHUNK_BYTES as u64));
         // The old packs stay while another node relies on them, so the steps must not use up the free space.
-        let spare_bytes =
-            free_bytes.saturating_sub(bytes / KEY_STEP_RESERVE_DIVISOR + retained_bytes + released_bytes);
+        let spare_bytes = free_bytes.saturating_sub(bytes / KEY_STEP_RESERVE_DIVISOR + retained_bytes);
         let step_bytes = spare_bytes / COMPACTION_SPACE_DIVISOR;
         if step_bytes < KEY_STEP_BYTES_MIN { Self::Paused } else { Self::Step(step_bytes) }
+    }
+
+    /// The most that may be written for an older snapshot to get the new key.
+    pub(crate) const fn room_for_older(self, free_bytes: u64) -> u64 {
+        let usable_bytes = free_bytes - free_bytes / KEY_STEP_RESERVE_DIVISOR;
+        match self {
+            Self::Step(bytes) => usable_bytes.saturating_sub(bytes),
+            Self::Whole | Self::Needless | Self::Paused => usable_bytes / 2,
+        }
     }
 }
 

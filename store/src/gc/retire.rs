@@ -117,7 +117,9 @@ fn describe_own(
     let outcome = behind(|| {
         let view = LoadedSnapshot::of(catalog, state, base, Absent::Damage)?.view;
         let stays = match view.tree() {
-            Some(_) => staying(state, (&view, Some(base.manifest.key)), own, limits::REWRITTEN_CHUNKS_MAX),
+            Some(_) => {
+                staying(state, (&view, Some(base.manifest.key)), own, limits::REWRITTEN_CHUNKS_MAX, None)
+            }
             None => BTreeSet::new(),
         };
         let mut draft = Draft::onto(view, Pace::Full)?;

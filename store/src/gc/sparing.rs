@@ -18,12 +18,14 @@ use crate::state::catalog::view::{Snapshot, State};
 /// Returns the generations of those snapshots that are not worth rewriting against a format 2 base, whose
 /// contents are those of `target`. The newest are rewritten, as long as they differ by at most `chunks` in all.
 ///
-/// Snapshots that need any other key than `key` are always rewritten, unless their data is on other nodes.
+/// Snapshots that need any other key than `key` are rewritten too, unless their data is on other nodes, or one of them
+/// differs by more than `rekeyed_chunks`.
 pub(crate) fn staying(
     state: &State,
     (target, key): (&View, Option<KeyId>),
     snapshots: &[Arc<Snapshot>],
     chunks: u64,
+    rekeyed_chunks: Option<u64>,
 ) -> BTreeSet<SnapshotId> {
     let mut generations: BTreeMap<SnapshotId, Vec<&Arc<Snapshot>>> = BTreeMap::new();
     snapshots
@@ -34,7 +36,11 @@ pub(crate) fn staying(
         let Some(members) = generations.remove(&generation) else { continue };
         let needs_other_key =
             |member: &Snapshot| key.is_some_and(|key| needed_keys(&member.manifest) != [key]);
-        if members.iter().all(|member| needs_other_key(member) && state.is_complete(member)) {
+        let fits = |member: &Arc<Snapshot>| match (rekeyed_chunks, &member.manifest.v2) {
+            (Some(budget), Some(_)) => matches!(spend(state, target, member, budget), Ok(Some(_))),
+            _ => true,
+        };
+        if members.iter().all(|member| needs_other_key(member) && state.is_complete(member) && fits(member)) {
             continue;
         }
         // A damaged snapshot stays too, and may be repaired later.

@@ -187,8 +187,17 @@ fn a_key_change_waits_while_a_copy_of_the_retained_data_would_not_fit() {
 /// Regression test: the collection re-encrypted the deleted data for the pin, and failed for lack of space.
 #[test]
 fn a_collection_after_a_deletion_fits_while_a_key_changes() {
-    for free_mib in [2, 8, 16] {
+    for (free_mib, is_in_base) in [(2, true), (8, true), (16, true), (8, false)] {
         let mut pair = Pair::new(CapabilitySet::all());
+        if !is_in_base {
+            pair.disk.bytes.store(200 * MIB, SeqCst);
+            pair.primary.unpin(&"kept".parse().unwrap()).unwrap();
+            pair.data[PART_BYTES..].fill(0);
+            pair.rebase(Some(pair.push()));
+            pair.data[PART_BYTES..].copy_from_slice(&noise(99, (PARTS - 1) * PART_BYTES));
+            pair.primary.pin(pair.push(), &"kept".parse().unwrap()).unwrap();
+            pair.pinned = pair.data.clone();
+        }
         pair.use_keys(1..=2);
         pair.change();
         pair.data[PART_BYTES..].fill(0);

@@ -302,7 +302,9 @@ impl PreparedRebase {
         let chunks = chunks.min(self.copied_bytes_max() / CHUNK_BYTES as u64);
         // While a key change is paused, the base keeps the old packs anyway.
         let key = if reencryption == Reencryption::Paused { None } else { Some(key) };
-        self.sparing.generations = staying(state, (promoted, key), &older, chunks);
+        let room_bytes = reencryption.room_for_older(self.catalog.free_bytes());
+        let rekeyed_chunks = Some(room_bytes / CHUNK_BYTES as u64);
+        self.sparing.generations = staying(state, (promoted, key), &older, chunks, rekeyed_chunks);
         Ok(())
     }
 
