@@ -333,6 +333,20 @@ async fn move_here(state: &AdminState, handle: &ServiceHandle) -> Result<(), Str
         .map_err(|_| "the handover timed out".to_owned())
 }
 
+/// Whether the service had packs in quarantine that have left it. A failed restore puts them there for a moment.
+async fn await_reinstatement(state: &AdminState, service: &ServiceName) -> bool {
+    let is_damaged = || state.store.bad_packs().iter().any(|pack| pack.services.contains(service));
+    if !is_damaged() {
+        return false;
+    }
+    let reinstated = async {
+        while is_damaged() {
+            sleep(limits::SCRUB_MEND_LOOK / 20).await;
+        }
+    };
+    tokio::time::timeout(3 * limits::SCRUB_MEND_LOOK, reinstated).await.is_ok()
+}
+
 async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome, Failure> {
     let TakeOverCall { service, cold_boot, accept_data_loss } = call;
     let handle = handle_with_key(&state, &service)?;
@@ -341,7 +355,11 @@ async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome
         return Err(Failure::new(exit::USAGE, what).with_hint("run the command without it"));
     }
     let control = control(&state, &handle);
-    let has_taken_over = handle.take_over(cold_boot, accept_data_loss).await.map_err(|why| {
+    let mut outcome = handle.take_over(cold_boot, accept_data_loss).await;
+    if outcome.is_err() && await_reinstatement(&state, &service).await {
+        outcome = handle.take_over(cold_boot, accept_data_loss).await;
+    }
+    let has_taken_over = outcome.map_err(|why| {
         Failure::new(exit::FAILURE, format!("cannot take over {service}: {why}"))
             .with_hint("`snapctl status` shows each node's state")
     })?;
