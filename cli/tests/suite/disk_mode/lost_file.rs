@@ -65,9 +65,12 @@ fn guest_loses_one_chunk_of_a_named_file_until_a_good_copy_turns_up() {
     let report = counter.until("the loss", || lost(&counter, 0));
     assert_eq!((&report["bytes"], &report["files"][0]), (&65_536.into(), &"/film".into()), "{report}");
     assert!(counter.try_at(0, &["status", "--check"]).is_err());
-    let status =
-        output(run_of(&counter.programs[0]).args(["status", "--config"]).arg(counter.config(0))).unwrap();
-    assert!(status.contains("No node can read 64") && status.contains("/film"), "{status}");
+    // A probe can time out while the guest waits for the repair, and that finding then comes first.
+    let status = counter.until("the advice", || {
+        let status = output(run_of(&counter.programs[0]).args(["status", "--config"]).arg(counter.config(0)));
+        status.ok().filter(|status| status.contains("No node can read 64"))
+    });
+    assert!(status.contains("/film"), "{status}");
     let to = |name: &str| counter.directory().join(name).display().to_string();
     counter.run(&["cp", &format!("{SERVICE}@latest:/letter"), &to("letter")]);
     let refusal = counter.try_at(0, &["cp", &format!("{SERVICE}@latest:/film"), &to("film")]).unwrap_err();
