@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use sustain_testkit::cluster::try_wait;
 
 use super::household::{blocks, free_mib, leave_free, mount_with_room};
 use super::rot::LOST_BLOCKS_MAX;
@@ -52,6 +53,8 @@ struct Household {
     library: Library,
     random: StdRng,
     has_witness: bool,
+    /// Whether `verify` finds a damaged pack before the guest reads it.
+    verifies: bool,
     last_chore: Option<Chore>,
     /// The MiB from this one on have not been written.
     end_mib: u64,
@@ -73,6 +76,12 @@ impl Household {
         let first = self.end_mib.saturating_sub(self.random.random_range(0..4));
         self.end_mib += self.random.random_range(10..16);
         self.library.write_and_evict(first..self.end_mib).into_iter().next()
+    }
+
+    /// The number of the newest snapshot in the primary's store.
+    fn newest_snapshot(&self) -> u64 {
+        let log = self.library.run(&["log", SERVICE]);
+        log.as_array().unwrap().iter().map(|snapshot| snapshot["seq"].as_u64().unwrap()).max().unwrap()
     }
 
     fn delete_all(&mut self) {
@@ -110,12 +119,12 @@ impl Household {
                 if trouble == Trouble::RotWhileAway {
                     self.library.counter.kill(standby);
                 }
-                self.rot(pack, chore);
+                self.rot(pack, chore, standby);
             }
             Trouble::RotWithoutCopy => {
                 self.library.counter.kill(standby);
                 let pack = self.write();
-                self.rot(pack, chore);
+                self.rot(pack, chore, standby);
             }
             Trouble::FailedDisk => {
                 let victim = if self.random.random() { primary } else { standby };
@@ -156,6 +165,9 @@ impl Household {
                 leave_free(&self.library.disks[primary], 200);
                 self.end_mib = self.end_mib.max(110);
                 self.library.write_mib(0..self.end_mib);
+                // A pin needs a snapshot with all of the burst.
+                self.library.run(&["pin", &format!("{SERVICE}@latest"), "--name", "burst"]);
+                self.library.run(&["unpin", "burst"]);
                 self.library.run(&["service", "set", SERVICE, "--durability=disk", "--interval=5s"]);
                 self.library.wait_until_pcs_are_safe();
                 self.library.compare(blocks(0..self.end_mib), &(0..0));
@@ -170,11 +182,25 @@ impl Household {
     }
 
     /// Damages a pack of the primary, which notices that and goes on writing.
-    fn rot(&mut self, pack: Option<std::path::PathBuf>, chore: Chore) {
+    fn rot(&mut self, pack: Option<std::path::PathBuf>, chore: Chore, standby: usize) {
+        let newest = self.newest_snapshot();
         // A rebase may just have replaced it.
         let _ = pack.map(|pack| flip(&pack));
+        if self.verifies {
+            // The command fails if it finds damage.
+            let _ = self.library.try_run(&["verify"]);
+        }
         if chore == Chore::ChangeKey {
             self.library.run(&["key", "change", SERVICE]);
+        }
+        if self.verifies && chore == Chore::ChangeKey {
+            // The key changes when all PCs have it. Its rebase must keep the snapshots that have the evicted data.
+            if self.library.counter.nodes[standby].is_none() {
+                self.library.restart(standby);
+            }
+            let changed = || Some(self.newest_snapshot()).filter(|seq| *seq != newest);
+            let found = try_wait(PATIENCE / 2, "another snapshot", changed).unwrap_or(newest);
+            assert!(found >= newest, "a rebase has dropped the snapshots after {found}, up to {newest}");
         }
         self.library.compare_readable(blocks(0..self.end_mib));
         self.write();
@@ -215,7 +241,16 @@ impl Household {
                 let primary = self.primary();
                 let old = self.standby();
                 self.library.counter.kill(old);
-                self.library.run(&["remove", &format!("node-{}", old + 1), "--yes"]);
+                // The other standby may be behind for a moment, for example after a key change.
+                let remove = || match self.library.try_run(&["remove", &format!("node-{}", old + 1), "--yes"])
+                {
+                    Err(refusal) if refusal.contains("a majority of its voters") => {
+                        println!("{refusal}\n{}", self.library.report(primary));
+                        None
+                    }
+                    outcome => Some(outcome),
+                };
+                try_wait(PATIENCE, "a voter that follows", remove).unwrap().unwrap();
                 let node = self.library.counter.join_node(primary, &[]);
                 self.library.disks.push(mount_with_room(&self.library.counter, node.into(), FREE_MIB));
                 spawn(&mut self.library.counter, &self.library.disks[usize::from(node)], node);
@@ -244,8 +279,9 @@ fn live(seed: u64) {
     const CHORES: [Chore; 4] = [Chore::Rebase, Chore::ChangeKey, Chore::Drain, Chore::ReplaceNode];
     let has_witness = seed % 2 == 0;
     let library = Library::on_pcs(&[FREE_MIB; 3][usize::from(has_witness)..], "disk");
-    let mut household =
-        Household { library, random: StdRng::seed_from_u64(seed), has_witness, last_chore: None, end_mib: 0 };
+    let random = StdRng::seed_from_u64(seed);
+    let verifies = seed % 4 >= 2;
+    let mut household = Household { library, random, has_witness, verifies, last_chore: None, end_mib: 0 };
     for _ in 0..TROUBLES_PER_SEED {
         let trouble = *TROUBLES.choose(&mut household.random).unwrap();
         let chore = *CHORES.choose(&mut household.random).unwrap();
