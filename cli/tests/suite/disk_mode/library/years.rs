@@ -206,7 +206,7 @@ impl Household {
         self.write();
     }
 
-    /// Replaces the data that the status names, and waits until all is safe and readable.
+    /// Replaces the data that the status names, accepts the loss, and waits until all is safe and readable.
     fn settle(&mut self, may_lose: bool) {
         if may_lose {
             let unreadable = self.library.compare_readable(blocks(0..self.end_mib));
@@ -220,6 +220,11 @@ impl Household {
             let mut client = self.library.connect();
             for block in unreadable {
                 self.library.write(&mut client, block..block + 1).unwrap();
+            }
+            let report = lost(&self.library.counter, self.primary()).unwrap_or_default();
+            for pin in report["pins"].as_array().into_iter().flatten() {
+                // The node removes the pin by itself when a snapshot has the new data.
+                let _ = self.library.try_run(&["unpin", pin.as_str().unwrap()]);
             }
         }
         self.library.wait_until_pcs_are_safe();
