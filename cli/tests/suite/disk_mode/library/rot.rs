@@ -2,9 +2,6 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::Duration;
-
-use sustain_testkit::cluster::try_wait;
 
 use super::household::blocks;
 use super::{BLOCK, Library, MIB, POSTPONED, REQUEST_BLOCKS, space};
@@ -27,12 +24,11 @@ impl Library {
         let primary = self.counter.primary();
         let earlier = self.large_packs(primary);
         self.write_mib(mib);
-        let is_evicted =
-            || (space(&self.run_directory(primary).join(SERVICE).join("disk")) < 10 * MIB).then_some(());
-        // An idle service leaves a few writes to its log, and takes no snapshot for minutes.
-        if try_wait(Duration::from_secs(15), "an eviction", is_evicted).is_err() {
-            self.collect();
-        }
+        let is_evicted = || {
+            // Without a client, a service leaves a few writes to its log, and takes no snapshot for minutes.
+            self.counter.read("/peek");
+            (space(&self.run_directory(primary).join(SERVICE).join("disk")) < 10 * MIB).then_some(())
+        };
         self.counter.until("an eviction", is_evicted);
         self.large_packs(primary).into_iter().filter(|pack| !earlier.contains(pack)).collect()
     }

@@ -55,6 +55,7 @@ struct Household {
     has_witness: bool,
     /// Whether `verify` finds a damaged pack before the guest reads it.
     verifies: bool,
+    has_large_bursts: bool,
     last_chore: Option<Chore>,
     /// The MiB from this one on have not been written.
     end_mib: u64,
@@ -159,11 +160,16 @@ impl Household {
                 self.recover_from_full_disks();
             }
             Trouble::Burst => {
+                // A large burst takes much longer. A small one may still fit into the reserves.
+                let (burst_mib, room_mib) = if self.has_large_bursts { (280, FREE_MIB) } else { (110, 200) };
                 self.library.run(&["service", "set", SERVICE, "--durability=async", "--interval=10m"]);
                 // A handover would not pause this test's writes, as it does those of a guest.
-                self.library.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], 220));
-                leave_free(&self.library.disks[primary], 200);
-                self.end_mib = self.end_mib.max(110);
+                self.library
+                    .pcs()
+                    .into_iter()
+                    .for_each(|node| leave_free(&self.library.disks[node], room_mib + 20));
+                leave_free(&self.library.disks[primary], room_mib);
+                self.end_mib = self.end_mib.max(burst_mib);
                 self.library.write_mib(0..self.end_mib);
                 // A pin needs a snapshot with all of the burst.
                 self.library.run(&["pin", &format!("{SERVICE}@latest"), "--name", "burst"]);
@@ -286,7 +292,9 @@ fn live(seed: u64) {
     let library = Library::on_pcs(&[FREE_MIB; 3][usize::from(has_witness)..], "disk");
     let random = StdRng::seed_from_u64(seed);
     let verifies = seed % 4 >= 2;
-    let mut household = Household { library, random, has_witness, verifies, last_chore: None, end_mib: 0 };
+    let has_large_bursts = seed % 8 == 3 || seed % 8 == 6;
+    let mut household =
+        Household { library, random, has_witness, verifies, has_large_bursts, last_chore: None, end_mib: 0 };
     for _ in 0..TROUBLES_PER_SEED {
         let trouble = *TROUBLES.choose(&mut household.random).unwrap();
         let chore = *CHORES.choose(&mut household.random).unwrap();
