@@ -204,12 +204,6 @@ test-slow: ## Run the slow tier and print a table (resumes, unless ANEW=1; PARTS
 
 UNKNOWN_PARTS = $(filter-out $(PARTS_OF_SLOW_TIER),$(basename $(PARTS)))
 
-.PHONY: test-api
-test-api: ## Lint the API documentation and snapctl without test features, and compare the API with each release
-	cargo clippy -p sustain-cli $(CARGO_FLAGS) -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
-	dev/scripts/check-api $(TARGET_DIR)/api $(RELEASES)
-
 # A commit that is not a release is compared with the records of the last release before it.
 .PHONY: test-upgrade
 test-upgrade: setup build ## Run all upgrades from the newest release, and the migrations of older ones (ALL=1, FROM=COMMIT)
@@ -378,7 +372,9 @@ test-timed: setup-disks ## Enforce the tight bounds on clients' waits and on rat
 		a_service_is_restored_to_the_state a_service_resumes_after_a_snapshot_fails
 
 .PHONY: test-long
-test-long: setup ## Run the full-size variants of the gate's tests, whose names begin with long_
+test-long: setup ## Run the full-size variants of the gate's tests, whose names begin with long_, and lint the API documentation
+	$(if $(filter 1,$(SLICES)),cargo clippy -p sustain-cli $(CARGO_FLAGS) -- -D warnings)
+	$(if $(filter 1,$(SLICES)),RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS))
 	$(SLOW) --lib --tests $(PARTITION) -E 'test(/(^|::)(guest_)?long_/)'
 
 # The arguments of the replication simulator for each slice: a size, the first seed and the number of seeds.

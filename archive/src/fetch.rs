@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{PackId, SnapshotId};
+use sustain_proto::{PackId, SnapshotId, needed_keys};
 use sustain_store::Store;
 
 use crate::error::ArchiveError;

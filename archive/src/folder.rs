@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, OFlags, fadvise};
-use sustain_gossip::internal::check_links;
+use sustain_gossip::check_links;
 
 use crate::layout::{Listed, is_own_name};
 use crate::limits;

@@ -11,7 +11,6 @@ mod folder;
 #[path = "../../testdata/frozen/mod.rs"]
 mod frozen;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
 pub mod fuzzing;
 mod history;
 mod http;
@@ -35,24 +34,20 @@ mod upload;
 mod verify;
 mod watchdog;
 
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::bucket::{Bucket, Options, examine_folder, is_archive_folder};
-    pub use crate::condition::Condition;
-    pub use crate::error::ArchiveError;
-    pub use crate::fetch::{Fetch, check_key, fetch_definitions, fetch_pack};
-    pub use crate::history::{Histories, History, Namesake};
-    pub use crate::layout::{Branch, SeriesName, Summary};
-    pub use crate::limits::{FOLDER_SILENCE_MAX, LEASE};
-    pub use crate::location::{Credentials, Location};
-    pub use crate::policy::{Keep, Policies, Unrecorded};
-    pub use crate::prune::Prune;
-    pub use crate::remote::attach;
-    pub use crate::schedule::{ArchivedService, Now, Record, Rival, Schedule};
-    pub use crate::series::{Archived, Series, all_series, read_condition, read_histories};
-    pub use crate::standing::{Lead, Members, Standing};
-    pub use crate::survey::{Precedent, Survey};
-    pub use crate::upload::{Unpruned, Upload, Uploaded, mark_deleted};
-    pub use crate::verify::{Verified, verify, verify_snapshot};
-}
+pub use bucket::{Bucket, Options, examine_folder, is_archive_folder};
+pub use condition::Condition;
+pub use error::ArchiveError;
+pub use fetch::{Fetch, check_key, fetch_definitions, fetch_pack};
+pub use history::{Histories, History, Namesake};
+pub use layout::{Branch, SeriesName, Summary};
+pub use limits::{FOLDER_SILENCE_MAX, LEASE};
+pub use location::{Credentials, Location};
+pub use policy::{Keep, Policies, Unrecorded};
+pub use prune::Prune;
+pub use remote::attach;
+pub use schedule::{ArchivedService, Now, Record, Rival, Schedule};
+pub use series::{Archived, Series, all_series, read_condition, read_histories};
+pub use standing::{Lead, Members, Standing};
+pub use survey::{Precedent, Survey};
+pub use upload::{Unpruned, Upload, Uploaded, mark_deleted};
+pub use verify::{Verified, verify, verify_snapshot};

@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use rustix::ioctl::{Getter, Opcode, ioctl};
-use sustain_gossip::internal::DelayWindow;
+use sustain_gossip::DelayWindow;
 use sustain_store::Bucket as RateLimit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;

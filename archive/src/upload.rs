@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
-use sustain_store::internal::removed_pins;
+use sustain_proto::{
+    Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest, needed_keys,
+};
 use sustain_store::{Fault, ImportError, NamedPin, ReadError, SnapshotReader, Store};
 
 use crate::bucket::Bucket;
@@ -335,7 +335,7 @@ impl Writer<'_, '_> {
             }
             current.insert(object);
         }
-        let removed = removed_pins(self.upload.store, &self.series.name.service).map_err(ReadError::from)?;
+        let removed = self.upload.store.removed_pins(&self.series.name.service).map_err(ReadError::from)?;
         let mut obsolete = Vec::new();
         for object in self.series.objects.keys() {
             let Object::Pin { snapshot, node, name } = object else { continue };

@@ -5,11 +5,10 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use sustain_node::PlannedService;
 use sustain_node::config::{Bytes, Duration, VmConfig};
-use sustain_node::internal::exit;
 use sustain_node::limits::REBASE_POSTPONED_MAX;
 use sustain_node::operations::Failure;
+use sustain_node::{PlannedService, exit};
 use sustain_proto::ServiceName;
 
 /// Options of the service that runs in the guest.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use sustain_vmdriver::internal::check_not_in_use;
+use sustain_vmdriver::check_not_in_use;
 
 /// Returns a warning if a QEMU on this host has the image open for writing. Other checks report unreadable files.
 pub(crate) fn warning(path: &Path) -> Option<String> {

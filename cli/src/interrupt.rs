@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use tokio::signal::unix;
 
 /// Whether the user wants the command to stop.

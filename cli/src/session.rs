@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, Data, ExecOutput, SESSION_LEASE,
 };
-use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, InputQuery, RAW_PART_BYTES};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, InputQuery, RAW_PART_BYTES};
 use sustain_proto::ServiceName;
 
 use crate::client::Client;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use sustain_gossip::internal::check_links;
-use sustain_node::config::{self, Config, NodeSettings};
+use sustain_gossip::check_links;
+use sustain_node::config::{self, Config};
 use sustain_node::definitions::StoredDefinitions;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::decode_text;
 use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
@@ -98,11 +98,6 @@ impl Selection {
         Ok(Client::new(config.admin_socket))
     }
 
-    /// Returns the configuration's path and contents.
-    pub(crate) fn load_config(&self) -> Result<(PathBuf, Config), Failure> {
-        self.load_settings().map(|(path, settings)| (path, settings.config))
-    }
-
     /// Loads the configuration, unless none is given and this machine has none.
     pub(crate) fn config_if_any(&self) -> Result<Option<Config>, Failure> {
         if self.config.is_empty() && find_config().is_none() {
@@ -111,8 +106,8 @@ impl Selection {
         Ok(Some(self.load_config()?.1))
     }
 
-    /// Like [`Selection::load_config`], with all keys of the file.
-    pub(crate) fn load_settings(&self) -> Result<(PathBuf, NodeSettings), Failure> {
+    /// Returns the configuration's path and contents.
+    pub(crate) fn load_config(&self) -> Result<(PathBuf, Config), Failure> {
         self.reject_store()?;
         match self.config.as_slice() {
             [] => load(find_config().ok_or_else(|| {
@@ -131,13 +126,8 @@ impl Selection {
 
     /// Loads all given configurations, or the default one. Rejects duplicates.
     pub(crate) fn load_configs(&self) -> Result<Vec<(PathBuf, Config)>, Failure> {
-        Ok(self.load_all_settings()?.into_iter().map(|(path, settings)| (path, settings.config)).collect())
-    }
-
-    /// Like [`Selection::load_configs`], with all keys of the files.
-    pub(crate) fn load_all_settings(&self) -> Result<Vec<(PathBuf, NodeSettings)>, Failure> {
         if self.config.len() < 2 {
-            return Ok(vec![self.load_settings()?]);
+            return Ok(vec![self.load_config()?]);
         }
         let mut seen = BTreeSet::new();
         for path in &self.config {
@@ -174,9 +164,9 @@ pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
 }
 
 /// Reads a configuration.
-pub(crate) fn load(path: PathBuf) -> Result<(PathBuf, NodeSettings), Failure> {
+pub(crate) fn load(path: PathBuf) -> Result<(PathBuf, Config), Failure> {
     check_mounted(&path)?;
-    let config = config::load_settings(&path).map_err(|error| {
+    let config = config::load(&path).map_err(|error| {
         Failure::new(exit::FAILURE, error_chain(&error))
             .with_hint("`snapctl init` writes configurations; docs/config.toml explains every key")
     })?;

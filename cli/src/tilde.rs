@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
-use sustain_node::config::NodeSettings;
-use sustain_node::internal::exit;
+use sustain_node::config::Config;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::quoted_path;
 
@@ -32,11 +32,11 @@ pub(crate) fn check_arguments(matches: &ArgMatches) -> Result<(), Failure> {
 }
 
 /// Checks the paths of a node that is about to start. A path that the node can run without only causes a warning.
-pub(crate) fn check_node(node: &NodeSettings) -> Result<(), Failure> {
+pub(crate) fn check_node(node: &Config) -> Result<(), Failure> {
     for path in [&node.key_file, &node.store, &node.admin_socket, &node.run] {
         check(path)?;
     }
-    let mut paths = vec![node.secret_file.clone(), node.options.notify.first().map(PathBuf::from)];
+    let mut paths = vec![node.secret_file.clone(), node.notify.first().map(PathBuf::from)];
     for service in node.file_services() {
         let config = service.config;
         paths.extend([service.hardware.cloud_init_seed, service.hardware.iso, config.secret_file]);

@@ -27,7 +27,8 @@ use sustain_store::{
 };
 use sustain_vmdriver::disk::{SnapshotBlocks, serve};
 use sustain_vmdriver::{
-    DiskSpec, PortForward, QemuDriver, ResumeTimings, SnapshotScope, SnapshotSink, Vm, VmDriver, VmSpec,
+    DiskSpec, MachineSpec, PortForward, QemuDriver, RestoreMode, ResumeTimings, SnapshotScope, SnapshotSink,
+    Vm, VmDriver,
 };
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -50,7 +51,7 @@ struct Options {
 
 /// A saved guest.
 struct Case {
-    spec: VmSpec,
+    spec: MachineSpec,
     /// The request path.
     path: &'static str,
     store: Store,
@@ -78,8 +79,8 @@ impl Options {
         if options.rounds == 0 { Err("--rounds must be at least 1".into()) } else { Ok(options) }
     }
 
-    fn spec(&self, mib: u64, disk: Option<PathBuf>) -> Outcome<VmSpec> {
-        let mut spec = VmSpec::new(ServiceName::new("bench")?, self.guest.join("vmlinuz"));
+    fn spec(&self, mib: u64, disk: Option<PathBuf>) -> Outcome<MachineSpec> {
+        let mut spec = MachineSpec::with_kernel(ServiceName::new("bench")?, self.guest.join("vmlinuz"));
         spec.accel = serde_json::from_value(sustain_testkit::accel::name().into())?;
         spec.initramfs = Some(self.guest.join("initramfs.cpio.gz"));
         spec.memory_bytes = mib << 20;
@@ -168,7 +169,7 @@ const PARTS: [&str; 8] = ["prepare", "fill", "start", "load", "resume", "answer"
 
 fn restore_once(case: &Case, rest: Duration, run: &Path) -> Outcome<([f64; PARTS.len()], RestoreReport)> {
     let go = Instant::now();
-    let mut prepared = QemuDriver::new().prepare(&case.spec, run)?;
+    let mut prepared = QemuDriver::new().prepare(&case.spec, run, RestoreMode::AsSaved)?;
     if case.spec.disk.is_some() {
         let blocks = SnapshotBlocks::new(case.store.open_snapshot(case.snapshot)?);
         prepared.set_disk(Arc::new(blocks.ok_or("the snapshot has no disk")?));

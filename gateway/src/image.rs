@@ -44,7 +44,6 @@ pub(crate) const BLOCKS_AT: usize = SLOTS_AT + CONNECTIONS_MAX * SLOT_BYTES;
 /// The region cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the saved connections are damaged, or have an unknown format")]
-#[non_exhaustive]
 pub struct ImageError;
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -20,7 +20,6 @@ pub(crate) const ORIGIN_DISK_ONLY: u64 = u64::MAX;
 
 /// Why a tunnel cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum TunnelError {
     /// A message is too long or cannot be decoded.
     #[error("a message on the tunnel is malformed")]
@@ -35,7 +34,6 @@ pub enum TunnelError {
 
 /// How a connection has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Ending {
     /// Both sides have closed it, and the guest has all input.
     Finished,

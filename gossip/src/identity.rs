@@ -45,7 +45,6 @@ impl std::fmt::Debug for NodeKey {
 
 /// An error from generating, saving or loading a key.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum KeyError {
     /// The system's random number generator failed.
     #[error("cannot generate a key: the system's random number generator failed")]

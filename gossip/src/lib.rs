@@ -8,7 +8,7 @@
 //! | `net` | paths to peers, authenticated QUIC connections, requests, and bans |
 //! | [`membership`] | the signed roster, probes, SWIM, and joining |
 //! | `transfer` | verified byte ranges from and to peers, and fan-out queries |
-//! | `replication` | what each node stores ([`keeper`]), its disk, and [`audit`]s |
+//! | `replication` | what each node stores ([`replicator`]), its disk, and [`audit`]s |
 //! | `recovery` | fetching a snapshot on demand, from complete packs or from fragments |
 //! | `cluster` | the public handle, and dispatch of inbound streams |
 //!
@@ -38,6 +38,7 @@ mod util;
 
 pub use capacity::study::{Answer, Lines, Question, Study};
 pub use cluster::Cluster;
+pub use cluster::control::service_of;
 pub use cluster::handler::{BoxFuture, Handler};
 pub use cluster::peer_status::PeerStatus;
 pub use config::tuning::Tuning;
@@ -48,43 +49,29 @@ pub use error::{
 };
 pub use identity::{KeyError, NodeKey};
 pub use membership::driver::addresses::save_addresses;
+pub use membership::driver::copies::{Departure, SecretFile};
 pub use membership::driver::join_client::{JoinError, join};
 pub use membership::roster::file::{replace_file, save_roster};
-pub use net::forward::{ForwardStream, IncomingForward};
+pub use membership::witness::{Ports, Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
+pub use net::delay_window::DelayWindow;
+pub use net::discovery::search::search_lan;
+pub use net::forward::{ForwardStream, Grant, IncomingForward};
 pub use net::paths::Path;
+pub use net::paths::echo::PacketSizes;
 #[cfg(any(test, feature = "testing"))]
 pub use net::paths::fuzzing as path_fuzzing;
 pub use net::paths::host::{bind, is_local, resolve};
+pub use net::quic::SocketBuffers;
 pub use placement::code::Code;
 pub use placement::holdings::{Fragment, Holdings, Move, View};
 pub use placement::overlay::{Members, Overlay};
 pub use recovery::remote::RemoteSnapshot;
 pub use recovery::report::GatherReport;
 pub use recovery::start::Started;
+pub use replication::driver::reproduction::LogSource;
 pub use replication::driver::{BranchView, NewestKept, ReplicationStatus, Retain, SnapshotLevel};
 pub use replication::logic::progress::{ReplicaProgress, ReplicationProgress};
 pub use transfer::SharedProgress;
+pub use util::links::check_links;
 
-pub use replication::{audit, logic as keeper};
-
-// Names under which these types were first released.
-pub use replication::driver::{BranchView as LineView, ReplicationStatus as KeepingStatus};
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::cluster::control::service_of;
-    pub use crate::cluster::logs::{log_carriers, reproduce_from};
-    pub use crate::cluster::paths::{packet_sizes, sent_bytes, socket_buffers};
-    pub use crate::cluster::uploads::open_input;
-    pub use crate::cluster::witnesses::witnesses;
-    pub use crate::membership::driver::copies::{Departure, SecretFile};
-    pub use crate::membership::witness::{Ports, Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
-    pub use crate::net::delay_window::DelayWindow;
-    pub use crate::net::discovery::search::search_lan;
-    pub use crate::net::forward::Grant;
-    pub use crate::net::paths::echo::PacketSizes;
-    pub use crate::net::quic::SocketBuffers;
-    pub use crate::replication::driver::reproduction::LogSource;
-    pub use crate::util::links::check_links;
-}
+pub use replication::{audit, logic as replicator};

@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
-use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
@@ -75,7 +74,7 @@ pub(crate) struct Header {
 }
 
 /// The place of a payload in a log's file.
-pub(crate) trait StoredPayload: Debug + Send + Sync + RefUnwindSafe {
+pub(crate) trait StoredPayload: Debug + Send + Sync {
     fn bytes(&self) -> usize;
 
     /// Reads what is in a part of that place now. The log may have reused it.

@@ -71,5 +71,5 @@ impl Monotonic {
 
 /// A duration in one unit, for sentences.
 pub(crate) fn duration(ms: u64) -> String {
-    sustain_proto::internal::Span(ms).to_string()
+    sustain_proto::Span(ms).to_string()
 }

@@ -29,7 +29,7 @@ pub mod config;
 mod daemon;
 pub mod definitions;
 pub mod events;
-mod exit;
+pub mod exit;
 mod failure;
 #[cfg(test)]
 #[path = "../../testdata/frozen/mod.rs"]
@@ -45,74 +45,51 @@ mod setup;
 mod table;
 
 pub use api::admin;
+pub use api::admin::drain::{DrainCall, Draining};
+pub use api::admin::fallback::{ArchivedState, Fallback};
+pub use api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
+pub use api::admin::routes;
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub use api::dns::fuzzing as dns_fuzzing;
-pub use api::monitor::{Finding, Safety, Transfer, Verdict};
-pub use config::compat::{machine_of, spec_of};
+pub use api::monitor::cost::Cost;
+pub use api::monitor::overview::{Overview, Port, Protocol};
+pub use api::monitor::restore_points::RestorePoint;
+pub use api::monitor::traffic::Traffic;
+pub use api::monitor::verdict::losses;
+pub use api::monitor::{Failover, Finding, Safety, Transfer, Verdict};
+pub use archive::configure::{ArchiveChange, ArchiveEffect};
+pub use archive::drill::ArchiveDrills;
+pub use archive::settings::ArchiveSettings;
+pub use archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
+pub use config::compose::appliance_probe;
 pub use config::drivers::{driver_of, of_pushed_files};
+pub use config::edit::set_allowed;
+pub use config::hostnames::shared_ports;
+pub use config::keys::{
+    AssignError, add_arguments, assign, lines_without_flag, names_hardware, vm_lines_without_flag,
+};
+pub use config::service::default_service;
+pub use config::tracking::tracking_warning;
 pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
+pub use definitions::stored::import_definition;
 pub use events::woken::Woken;
 pub use logic::pacing::PaceCause;
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub use logic::pins::fuzzing as pin_fuzzing;
 pub use logic::throttle::ThrottleCause;
+pub use ops::archived::{open_unlocked, read_archived, store_for};
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};
 pub use replica::scrub::{LostData, ScrubStatus};
+pub use service::application::{Application, Container};
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub use service::opening_fuzzing;
 pub use service::{
-    Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, RestoreProof,
-    ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
+    Conflict, ConflictKind, DrillOutcome, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem,
+    RestoreProof, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
 pub use setup::addresses::{default_listen, first_ip};
 pub use setup::join::{JoinedError, NewNode};
-pub use setup::offer::{Adoptable, adopt};
+pub use setup::offer::{Adoptable, adopt, offered_settings};
 pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedService};
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::api::admin::drain::{DrainCall, Draining};
-    pub use crate::api::admin::fallback::{ArchivedState, Fallback};
-    pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
-    pub use crate::api::monitor::Failover;
-    pub use crate::api::monitor::cost::Cost;
-    pub use crate::api::monitor::overview::{Overview, Port, Protocol};
-    pub use crate::api::monitor::restore_points::RestorePoint;
-    pub use crate::api::monitor::traffic::Traffic;
-    pub use crate::api::monitor::verdict::losses;
-    pub use crate::archive::configure::{ArchiveChange, ArchiveEffect};
-    pub use crate::archive::drill::ArchiveDrills;
-    pub use crate::archive::settings::ArchiveSettings;
-    pub use crate::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
-    pub use crate::config::compat::into_spec;
-    pub use crate::config::compose::appliance_probe;
-    pub use crate::config::edit::{add_new_service, add_settings, set_allowed};
-    pub use crate::config::hostnames::shared_ports;
-    pub use crate::config::keys::{
-        AssignError, add_arguments, assign, lines_without_flag, names_hardware, vm_lines_without_flag,
-    };
-    pub use crate::config::service::default_service;
-    pub use crate::config::tracking::tracking_warning;
-    pub use crate::daemon::start_on_disk;
-    pub use crate::definitions::stored::import_definition;
-    pub use crate::ops::archived::{open_unlocked, read_archived, store_for};
-    pub use crate::service::DrillOutcome;
-    pub use crate::service::application::{Application, Container};
-    pub use crate::setup::offer::offered_settings;
-
-    /// The routes of the admin API.
-    pub mod routes {
-        pub use crate::api::admin::routes::*;
-    }
-
-    /// The exit codes of `snapctl`.
-    pub mod exit {
-        pub use crate::exit::*;
-    }
-}

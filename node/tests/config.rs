@@ -5,8 +5,7 @@
 use std::path::Path;
 
 use sustain_node::config::{
-    Consent, EditError, ServiceSettings, add_service, give_secret, parse, parse_settings, remove_service,
-    save,
+    Consent, EditError, ServiceConfig, ServiceSettings, add_service, give_secret, parse, remove_service, save,
 };
 use sustain_node::{Adoptable, adopt};
 
@@ -56,7 +55,7 @@ fn the_example_shows_the_defaults() {
     let keep = |line: &&str| !removed.iter().any(|key| line.starts_with(key));
     let shorter: String = EXAMPLE.lines().filter(keep).map(|line| format!("{line}\n")).collect();
     assert!(shorter.len() < EXAMPLE.len());
-    let services = |text: &str| parse_settings(text, Path::new(PATH)).unwrap().file_services();
+    let services = |text: &str| parse(text, Path::new(PATH)).unwrap().file_services();
     for (short, full) in services(&shorter).iter().zip(services(EXAMPLE)) {
         assert_eq!((&short.config, &short.hardware), (&full.config, &full.hardware));
         assert_eq!((short.difference_from(&full), short.is_public()), (None, full.is_public()));
@@ -68,15 +67,14 @@ fn the_newer_keys_are_read_and_their_errors_show_the_line() {
     let text = EXAMPLE
         .replace("# notify = [\"/usr/local/bin/", "notify = [\"./")
         .replace("# iso = ", "disk-size = \"1.5G\"\niso = ");
-    let settings =
-        parse_settings(&text.replace("allow = []", "allow = [\"hooks\"]"), Path::new(PATH)).unwrap();
-    assert_eq!(Path::new(&settings.options.notify[0]), Path::new("/etc/sustain/tell-the-operator"));
-    assert_eq!(settings.options.allow, [Consent::Hooks].into());
-    let machine = sustain_node::machine_of(&settings.file_services()[0]);
+    let settings = parse(&text.replace("allow = []", "allow = [\"hooks\"]"), Path::new(PATH)).unwrap();
+    assert_eq!(Path::new(&settings.notify[0]), Path::new("/etc/sustain/tell-the-operator"));
+    assert_eq!(settings.allow, [Consent::Hooks].into());
+    let machine = settings.file_services()[0].machine();
     assert_eq!(machine.iso.as_deref(), Some(Path::new("/etc/sustain/guest/installer.iso")));
     assert_eq!((machine.disk_bytes, machine.self_contained), (Some(3 << 29), true));
-    let plain = parse_settings(EXAMPLE, Path::new(PATH)).unwrap().file_services().remove(0);
-    assert!(!sustain_node::machine_of(&plain).self_contained);
+    let plain = parse(EXAMPLE, Path::new(PATH)).unwrap().file_services().remove(0);
+    assert!(!plain.machine().self_contained);
     for (from, to) in [("allow = []", "allow = [\"all\"]"), ("firmware = \"bios\"", "firmware = \"efi\"")] {
         let message = error_of(&EXAMPLE.replacen(from, to, 1));
         assert!(message.contains("unknown variant") && message.contains(to), "{message}");
@@ -149,7 +147,7 @@ fn a_vm_may_boot_from_its_disk_alone() {
 }
 
 /// The second service of the example, under another name and with another port.
-fn another() -> sustain_node::config::ServiceConfig {
+fn another() -> ServiceConfig {
     let mut service = parse(EXAMPLE, Path::new(PATH)).unwrap().services.remove(1);
     service.name = "blog".parse().unwrap();
     service.forwards[0].listen = "192.0.2.1:9000".parse().unwrap();
@@ -159,7 +157,7 @@ fn another() -> sustain_node::config::ServiceConfig {
 #[test]
 fn a_service_is_added_and_removed_and_every_comment_stays() {
     let path = Path::new(PATH);
-    let added = add_service(EXAMPLE, path, &another()).unwrap();
+    let added = append(EXAMPLE, path, &another()).unwrap();
     assert!(added.starts_with(EXAMPLE), "the existing text is unchanged");
     let config = parse(&added, path).unwrap();
     assert_eq!(config.services.len(), 3);
@@ -174,7 +172,7 @@ fn a_service_is_added_and_removed_and_every_comment_stays() {
     empty.services.clear();
     let text = toml::to_string(&empty).unwrap();
     for text in [text.clone(), format!("services = []\n{text}")] {
-        let added = add_service(&text, path, &another()).unwrap();
+        let added = append(&text, path, &another()).unwrap();
         assert!(added.starts_with(text.trim_start_matches("services = []\n")), "it comes last:\n{added}");
         assert_eq!(parse(&added, path).unwrap().services, [another()]);
         assert!(
@@ -188,15 +186,15 @@ fn a_change_that_would_break_the_file_is_refused() {
     let path = Path::new(PATH);
     let mut service = another();
     service.name = "wiki".parse().unwrap();
-    let error = add_service(EXAMPLE, path, &service).unwrap_err();
+    let error = append(EXAMPLE, path, &service).unwrap_err();
     assert!(matches!(error, EditError::Exists { .. }), "{error}");
     let mut service = another();
     service.forwards[0].listen = "192.0.2.1:8080".parse().unwrap();
-    let error = add_service(EXAMPLE, path, &service).unwrap_err();
+    let error = append(EXAMPLE, path, &service).unwrap_err();
     assert!(sustain_store::error_chain(&error).contains("same listen address"));
     let error = remove_service(EXAMPLE, path, &"blog".parse().unwrap()).unwrap_err();
     assert!(matches!(error, EditError::Absent { .. }), "{error}");
-    assert!(matches!(add_service("cluster", path, &another()), Err(EditError::Before { .. })));
+    assert!(matches!(append("cluster", path, &another()), Err(EditError::Before { .. })));
 }
 
 #[test]
@@ -255,7 +253,7 @@ fn invalid_dns_records_are_named() {
 /// The first service of the example, after one replacement in its text.
 fn service_with(from: &str, to: &str) -> ServiceSettings {
     assert!(EXAMPLE.contains(from));
-    parse_settings(&EXAMPLE.replacen(from, to, 1), Path::new(PATH)).unwrap().file_services().remove(0)
+    parse(&EXAMPLE.replacen(from, to, 1), Path::new(PATH)).unwrap().file_services().remove(0)
 }
 
 /// Regression: the offer lacked the key, so the new standby differed from its primary.
@@ -275,4 +273,8 @@ fn nodes_compare_their_election_rules() {
     let newest = service_with("election = \"priority\"", "election = \"newest\"");
     let default = service_with("election = \"priority\"", "");
     assert_eq!(newest.difference_from(&default).as_deref(), Some("election newest instead of priority"));
+}
+
+fn append(text: &str, path: &Path, service: &ServiceConfig) -> Result<String, EditError> {
+    add_service(text, path, &service.clone().into(), &[]).map(|(text, _)| text)
 }

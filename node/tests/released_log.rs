@@ -18,14 +18,12 @@ use std::process::Command;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_log::internal::with_pack_key;
 use sustain_log::limits::PAGE_BYTES;
 use sustain_log::{Base, CheckpointKey, Entry, LogFile, Overlay, ReplayError, Reply, Request};
 use sustain_node::definitions::RecoveryFile;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, KeyId, Region, RegionName, Term, chunk_bytes_at};
 use sustain_store::disk::RealDisk;
-use sustain_store::internal::service_key;
 use sustain_store::{KeySource, Secrets, SnapshotReader, Store, StoreOptions};
 use sustain_testkit::releases::{Release, unpack};
 use sustain_vmdriver::REGION_DISK;
@@ -135,7 +133,7 @@ impl Base for Snapshot {
 
     fn key(&mut self, id: KeyId) -> Option<&CheckpointKey> {
         let key = CheckpointKey::new(id, &self.store.log_secret(id)?);
-        self.key = Some(with_pack_key(key, service_key(&self.store, id)?));
+        self.key = Some(key.with_pack_key(self.store.service_key(id)?));
         self.key.as_ref()
     }
 }

@@ -28,7 +28,6 @@ enum Kind {
 
 /// Text that is not an [`Address`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum AddressError {
     /// The port is missing or out of range.
     #[error("an address needs a port from 1 to 65535, as in `pc.example.org:7411` or `[2001:db8::1]:7411`")]

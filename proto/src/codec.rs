@@ -21,7 +21,6 @@ pub(crate) const ENVELOPE_BYTES: usize = 6;
 
 /// An encoding or decoding error.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CodecError {
     /// The data exceeds the format's size limit.
     #[error("{format} is too large: {bytes} bytes (limit {bytes_max})")]

@@ -15,7 +15,6 @@ const FORMAT: Format =
 
 /// Invalid coding parameters, or an invalid fragment manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum CutError {
     /// The parameters do not describe a valid code.
     #[error("invalid erasure code: {needed} of {total} fragments, extents of {extent_bytes} bytes")]

@@ -16,7 +16,6 @@ pub const FRAME_HEADER_BYTES: usize = 10;
 
 /// A frame could not be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FrameError {
     /// The header's magic number is wrong.
     #[error("not a sustain frame: wrong magic number")]

@@ -32,7 +32,6 @@ pub struct PieceRange {
 
 /// An invalid group list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum GroupListError {
     /// The number of values differs from the piece's group count.
     #[error("group list has {found} entries instead of {expected}")]

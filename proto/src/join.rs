@@ -42,7 +42,6 @@ impl fmt::Debug for Token {
 
 /// A string is not a valid token.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TokenError {
     /// The prefix or the hexadecimal part is invalid.
     #[error("not an invitation: it must begin with {PREFIX} and be copied in full")]

@@ -36,6 +36,7 @@ pub mod wire;
 
 pub use codec::{CodecError, Format, decode, encode};
 pub use forks::{Forks, Stored};
+pub use former_keys::{FormerKey, former_keys, needed_keys, set_former_keys};
 pub use fragment::{Cut, CutError, Piece, Sheet};
 pub use frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, decode_frame, encode_frame};
 pub use grid::{chunk_bytes_at, chunk_count, is_zero};
@@ -47,6 +48,7 @@ pub use hex::HexError;
 pub use ids::{ChunkId, ChunkKey, ContentHash, FragmentId, IndexRoot, KeyId, NodeId, PackId, SnapshotId};
 pub use index::SnapshotIndex;
 pub use lineage::Lineage;
+pub use lost::{Loss, LostChunks, SECTOR_BYTES, describe_markers, markers};
 pub use manifest::{Held, Manifest, ManifestError, PackRef, Region, SnapshotKind};
 pub use name::{NameError, PinName, RegionName, ServiceName};
 pub use pack_list::{ListedPack, PackPage, PageSummary};
@@ -54,16 +56,9 @@ pub use region_index::RegionIndex;
 pub use roster::{
     Admission, Details, DetailsError, Fact, Record, Removal, Signature, Signed, Statement, site_of,
 };
+pub use span::Span;
 pub use term::{Term, TermOrigin};
 pub use versioned::{BaseTree, Extension, ManifestV2, PackUse, PlacedChunk, StoreFormat, VersionedManifest};
 pub use wire::WireError;
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::former_keys::{FormerKey, former_keys, needed_keys, set_former_keys};
-    pub use crate::lost::{Loss, LostChunks, SECTOR_BYTES, describe_markers, markers};
-    pub use crate::span::Span;
-    pub use crate::wire::call::InputPart;
-    pub use crate::wire::capability::{Capability, CapabilityReport, CapabilitySet};
-}
+pub use wire::call::InputPart;
+pub use wire::capability::{Capability, CapabilityReport, CapabilitySet};

@@ -90,7 +90,6 @@ pub struct Manifest {
 
 /// An invalid manifest.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ManifestError {
     /// The encoding is invalid.
     #[error(transparent)]

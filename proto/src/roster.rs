@@ -26,7 +26,6 @@ pub struct Details {
 
 /// Invalid node details.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum DetailsError {
     /// The name or the domain is too long.
     #[error("the node's {what} is too long: {bytes} bytes (limit {bytes_max})")]

@@ -13,7 +13,6 @@ const FORMAT: Format =
 
 /// The format of a store, or of one generation in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum StoreFormat {
     /// A base has one flat index and one flat pack list.
     V1,
@@ -91,7 +90,6 @@ pub struct ManifestV2 {
 
 /// A manifest of either format. It dereferences to the fields that both have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VersionedManifest {
     /// The fields of both formats.
     pub common: Manifest,

@@ -1,17 +1,19 @@
 //! The public [`Store`]: a facade that passes each operation the components it needs.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
+use std::{fmt, io};
 
 use sustain_proto::{
-    ChunkId, Cut, GroupList, GroupValue, KeyId, Lineage, Manifest, NodeId, PackId, PackPage, PackRef,
-    PinName, ServiceName, Sheet, SnapshotId, StoreFormat,
+    CapabilitySet, ChunkId, Cut, GroupList, GroupValue, KeyId, Lineage, LostChunks, Manifest, NodeId, PackId,
+    PackPage, PackRef, PinName, ServiceName, Sheet, SnapshotId, StoreFormat,
 };
 
 use crate::error::{Fault, OpenError, ReadError};
 use crate::format::secret::{Secret, Secrets};
+use crate::format::service_key::ServiceKey;
 use crate::fragments::Fragments;
 use crate::fragments::cut_reader::{self, CutReader};
 use crate::fragments::encode::FragmentSink;
@@ -19,15 +21,15 @@ use crate::fragments::error::FragmentError;
 use crate::fragments::sweep::FragmentsFreed;
 use crate::gc::collect::{self, PreparedGc, UnlistedReport};
 use crate::gc::estimate::{self, RebaseEstimate};
-use crate::gc::growth;
 use crate::gc::key_rotation::{self, ChangeKeyError, ServiceKeys};
-use crate::gc::named_pins::{self, NamedPin, PinError};
+use crate::gc::named_pins::{self, NamedPin, PinError, RemovedPins};
 use crate::gc::policy::Growth;
 use crate::gc::prune::{self, LetGo};
 use crate::gc::rebase::error::RebaseError;
 use crate::gc::rebase::report::RebaseReport;
 use crate::gc::rebase::{self, PreparedRebase, RebaseOptions};
 use crate::gc::retire::{self, RetireReport};
+use crate::gc::{growth, space};
 use crate::open::{self, OpenReport, Parts, StoreOptions};
 use crate::read::foreign::{self, ForeignDirectory, ForeignError, RecordRun};
 use crate::read::loaded::Absent;
@@ -41,9 +43,11 @@ use crate::receive::import::{self, Extent, ImportError};
 use crate::receive::incoming;
 use crate::receive::pack::PackReceiver;
 use crate::receive::partial::{self, Later, Partial};
-use crate::state::capabilities::EnabledCapabilities;
+use crate::receive::reproduce::Reproduction;
 use crate::state::catalog::bad_packs::{self, BadPack};
+use crate::state::catalog::expected::SnapshotInUse;
 use crate::state::keys::key_files;
+use crate::state::packs::logged::LoggedChunks;
 use crate::state::packs::remote::RemoteChunks;
 use crate::sys::disk::Disk;
 use crate::sys::parallel::Pace;
@@ -108,15 +112,16 @@ impl Store {
     /// # Errors
     /// If the service is busy, or the parent cannot be read.
     pub fn begin_push(&self, request: PushRequest) -> Result<Push, PushError> {
-        self.begin_push_with(request, push::IfDamaged::Replace)
+        push::begin_push(&self.parts.writer, request, push::IfDamaged::Replace)
     }
 
-    pub(crate) fn begin_push_with(
-        &self,
-        request: PushRequest,
-        if_damaged: push::IfDamaged,
-    ) -> Result<Push, PushError> {
-        push::begin_push(&self.parts.writer, request, if_damaged)
+    /// Like [`Store::begin_push`], but also continues a format 2 parent that has damaged packs. The call copies what is
+    /// readable of those, and [`Push::gaps`] lists the rest.
+    ///
+    /// # Errors
+    /// As for [`Store::begin_push`], and if the parent's index or a further pack is damaged.
+    pub fn begin_salvage(&self, request: PushRequest) -> Result<Push, PushError> {
+        push::begin_push(&self.parts.writer, request, push::IfDamaged::Salvage)
     }
 
     /// Sets or removes the source from which pushes and rebases of a service fetch the few chunks that they need from
@@ -179,6 +184,12 @@ impl Store {
     #[must_use]
     pub fn has_snapshot(&self, id: &SnapshotId) -> bool {
         self.parts.catalog.state().snapshots.contains_key(id)
+    }
+
+    /// The chunks of a snapshot that may have markers of lost data. The call reads no pack.
+    #[must_use]
+    pub fn lost_chunks(&self, id: SnapshotId) -> Option<LostChunks> {
+        LostChunks::of(&self.parts.catalog.state().snapshots.get(&id)?.manifest)
     }
 
     /// The packs that snapshots list and that are present.
@@ -257,6 +268,11 @@ impl Store {
     ) -> Result<RestoreReport, RestoreError> {
         restore::restore(&self.parts.catalog, id, target, progress)
     }
+
+    /// Frees the cache that has grown under load, if no snapshot has needed it for a minute.
+    pub fn shrink_idle_cache(&self) {
+        self.parts.catalog.pack_store.blocks.shrink_if_idle(Instant::now());
+    }
 }
 
 /// Receiving from other nodes.
@@ -267,6 +283,36 @@ impl Store {
     /// If the size exceeds the limit for packs, or the disk fails.
     pub fn receive_pack(&self, id: PackId, bytes: u64) -> Result<PackReceiver, ImportError> {
         receive::pack::receive_pack(&self.parts.catalog, id, bytes)
+    }
+
+    /// Receives a pack from a file on the store's file system, which must never be written again. The two share their
+    /// data if the file system has links.
+    ///
+    /// # Errors
+    /// If the file is not that pack, or the disk is full or fails.
+    pub fn adopt_pack(&self, pack: PackRef, source: &Path) -> Result<(), ImportError> {
+        receive::pack::adopt_pack(&self.parts.catalog, pack, source)
+    }
+
+    /// Makes replayed chunks available to [`Store::reproduce_pack`] and to readers of snapshots under this key.
+    ///
+    /// # Errors
+    /// If the store lacks the key.
+    pub fn offer_chunks(&self, key: KeyId, chunks: Vec<Arc<Vec<u8>>>) -> Result<LoggedChunks, Fault> {
+        let catalog = &self.parts.catalog;
+        Ok(catalog.pack_store.logged.add(&catalog.keys.find(key)?, chunks))
+    }
+
+    /// Encodes the blocks of an absent pack whose chunks are logged, or are in the service's newest generation.
+    ///
+    /// # Errors
+    /// If the service has no complete snapshot here, or the newest one cannot be opened.
+    pub fn reproduce_pack(
+        &self,
+        service: &ServiceName,
+        directory: &ForeignDirectory,
+    ) -> Result<Reproduction, ReadError> {
+        receive::reproduce::reproduce_pack(&self.parts.catalog, service, directory)
     }
 
     /// Removes those of these packs that were received and that no snapshot lists.
@@ -428,6 +474,19 @@ impl Store {
         rebase::prepare_rebase_with(&self.parts.catalog, service, options, progress)
     }
 
+    /// Like [`Store::prepare_rebase_with`], but frees as much as [`Store::prepare_gc`] would.
+    ///
+    /// # Errors
+    /// As for [`Store::prepare_rebase_with`].
+    pub fn prepare_thorough_rebase(
+        &self,
+        service: &ServiceName,
+        options: RebaseOptions,
+        progress: &dyn Progress,
+    ) -> Result<PreparedRebase, RebaseError> {
+        rebase::prepare_for(rebase::Purpose::Collection, &self.parts.catalog, service, options, progress)
+    }
+
     /// Gives a service's newest snapshot a base in the store's format, over the packs that it has. No snapshot is
     /// dropped, and all ids and pins stay valid. Returns `None` if that snapshot already has the store's format.
     ///
@@ -526,6 +585,12 @@ impl Store {
         prune::let_go(&self.parts.catalog, service, snapshots, own)
     }
 
+    /// Keeps a snapshot and its base from [`Store::retire_superseded`] and [`Store::let_go`]. The call does not block,
+    /// so a removal that has begun still completes. A later import of the snapshot waits for that removal.
+    pub fn use_snapshot(&self, id: SnapshotId) -> SnapshotInUse {
+        self.parts.catalog.expected.use_snapshot(id)
+    }
+
     /// Drops all snapshots of a service that are encrypted under these keys, with their pins and packs. Snapshots under
     /// other keys belong to another service of the same name, and stay. The call is idempotent.
     ///
@@ -568,6 +633,14 @@ impl Store {
     /// If a pin cannot be read.
     pub fn pins(&self) -> Result<Vec<NamedPin>, PinError> {
         named_pins::pins(&self.parts.catalog)
+    }
+
+    /// Reads the records of a service's removed pins.
+    ///
+    /// # Errors
+    /// If the directory of the pins cannot be listed.
+    pub fn removed_pins(&self, service: &ServiceName) -> Result<RemovedPins, Fault> {
+        RemovedPins::read(&self.parts.catalog, service)
     }
 }
 
@@ -620,6 +693,12 @@ impl Store {
     #[must_use]
     pub fn log_secret(&self, key: KeyId) -> Option<[u8; 32]> {
         self.parts.catalog.keys.find(key).ok().map(|key| key.log())
+    }
+
+    /// The key with this id, if the store has it.
+    #[must_use]
+    pub fn service_key(&self, id: KeyId) -> Option<ServiceKey> {
+        self.parts.catalog.keys.find(id).ok()
     }
 
     /// Returns the key of the service's newest snapshot if that key is missing.
@@ -746,6 +825,12 @@ impl Store {
         self.parts.catalog.state().packs.totals().1
     }
 
+    /// The free space that a node keeps for deletions, a rebase and its own records. The call does not use the disk.
+    #[must_use]
+    pub fn reserve_bytes(&self) -> u64 {
+        space::reserve_bytes(&self.parts.catalog)
+    }
+
     /// Reads a pack and quarantines it if its file is missing or damaged. Snapshots that need it are then incomplete
     /// until it is received again.
     ///
@@ -783,14 +868,6 @@ impl Store {
         Ok(Self { parts: Arc::new(open::open(dir, options, format)?) })
     }
 
-    pub(crate) fn shared_catalog(&self) -> &Arc<crate::state::catalog::Catalog> {
-        &self.parts.catalog
-    }
-
-    pub(crate) fn capabilities(&self) -> &EnabledCapabilities {
-        &self.parts.catalog.capabilities
-    }
-
     /// The format of new generations. Older ones keep theirs until they are rebased.
     #[must_use]
     pub fn format(&self) -> StoreFormat {
@@ -806,6 +883,20 @@ impl Store {
     /// format.
     pub fn upgrade(&self) -> Result<(), Fault> {
         self.parts.catalog.begin_commit()?.upgrade()
+    }
+
+    /// The capabilities that this node's cluster has enabled. The call does not use the disk.
+    #[must_use]
+    pub fn capabilities(&self) -> CapabilitySet {
+        self.parts.catalog.capabilities.get()
+    }
+
+    /// Records that this node's cluster has enabled these capabilities.
+    ///
+    /// # Errors
+    /// If the disk is full or fails.
+    pub fn enable_capabilities(&self, capabilities: CapabilitySet) -> io::Result<()> {
+        self.parts.catalog.capabilities.enable(capabilities)
     }
 }
 

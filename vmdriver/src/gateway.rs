@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::net::{SendFlags, send};
-use sustain_gateway::internal::{GuestPorts, limit_ports};
-use sustain_gateway::{Moment, Router, Settings, Tunnel, TunnelError, Uplink};
+use sustain_gateway::{GuestPorts, Moment, Router, Settings, Tunnel, TunnelError, Uplink};
 
 use crate::limits::GATEWAY_DOZE_MS;
 use crate::spec::SharedHold;
@@ -213,7 +212,7 @@ pub struct GatewayTunnel {
 
 /// Limits the ports to which a tunnel's further connections and datagrams may go.
 pub fn restrict_tunnel(tunnel: &GatewayTunnel, ports: GuestPorts) {
-    tunnel.gateway.quietly(|router| limit_ports(router, tunnel.tunnel, ports));
+    tunnel.gateway.quietly(|router| router.limit_ports(tunnel.tunnel, ports));
 }
 
 impl GatewayTunnel {

@@ -34,7 +34,6 @@ mod firewall;
 #[path = "../../testdata/frozen/mod.rs"]
 mod frozen;
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub mod fuzzing;
 mod gateway;
 mod guest;
@@ -49,48 +48,38 @@ mod stamp;
 mod sys;
 
 pub use command::{CommandDriver, CommandSettings, Verb};
+pub use disk::base_image::mark_disposable;
 pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
+pub use driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
 pub use driver::{
-    ChannelEnd, CheckReport, Console, ConsoleOutput, GuestAgent, GuestCommand, GuestExit, Hardware, Power,
-    PreparedVm, REGION_DEVICE, REGION_DISK, REGION_ISO, REGION_RAM, REGION_UEFI_VARIABLES, RestoreMode,
-    ResumeTimings, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState,
-    WakeReport, WakeStep,
+    ChannelEnd, CheckReport, Console, ConsoleOutput, FrozenRegion, GuestAgent, GuestCommand, GuestExit,
+    GuestProgram, Hardware, Installation, KernelState, PortReader, Power, PreparedVm, ProgramOutput, Proof,
+    REGION_DEVICE, REGION_DISK, REGION_ISO, REGION_RAM, REGION_UEFI_VARIABLES, RestoreMode, ResumeTimings,
+    SavedRegions, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState,
+    WakeReport, WakeStep, WriteSource, Writes, requested_hardware,
 };
-pub use driver::{GuestProgram, ProgramOutput};
 pub use error::{
     CheckError, ControlError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError,
     SnapshotError, StartError, StopError,
 };
-pub use gateway::{Gateway, GatewayTunnel};
+pub use firewall::lan::{check_lan_interface, lan_handicaps};
+pub use gateway::{Gateway, GatewayTunnel, restrict_tunnel};
 pub use guest::{CHANNEL_PORT, ChannelInput, ChannelLink};
-pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, kvm_state};
+pub use images::in_use::check_not_in_use;
+pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, host_cpu, is_exempt_from_landlock, kvm_state};
 pub use run_dir::remove_left_behind;
+pub use spec::common_cpu::CommonCpu;
+pub use spec::hold::Passage;
 pub use spec::{
-    Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,
-    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress, MachineSpec, OutputHold, PortForward, Reach,
-    SharedHold, SpecError, VmSpec,
+    Accel, CPU_DEFAULT, CPU_PORTABLE, DiskChange, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT,
+    KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress, MachineSpec, OutputHold,
+    PortForward, Reach, SharedHold, SpecError,
 };
+pub use sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
 pub use sys::console::CONSOLE_FILE;
+pub use sys::host::{memory_available, memory_of_vm};
+pub use sys::label::is_peer_unconfined;
 pub use sys::space_reserve::SpaceReserve;
 pub use sys::temp_file::nameless_file;
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::disk::base_image::mark_disposable;
-    pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
-    pub use crate::driver::{FrozenRegion, WriteSource, Writes};
-    pub use crate::driver::{Installation, KernelState, PortReader, Proof, SavedRegions, requested_hardware};
-    pub use crate::firewall::lan::{check_lan_interface, lan_handicaps};
-    pub use crate::gateway::restrict_tunnel;
-    pub use crate::images::in_use::check_not_in_use;
-    pub use crate::qemu::{host_cpu, is_exempt_from_landlock};
-    pub use crate::spec::common_cpu::CommonCpu;
-    pub use crate::spec::hold::Passage;
-    pub use crate::spec::{DiskChange, plain_machine};
-    pub use crate::sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
-    pub use crate::sys::host::{memory_available, memory_of_vm};
-    pub use crate::sys::label::is_peer_unconfined;
-    pub use crate::sys::test_switch::is_test_switch_on;
-    pub use crate::sys::tool::tool_confinement;
-}
+pub use sys::test_switch::is_test_switch_on;
+pub use sys::tool::tool_confinement;

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use sustain_archive::internal::{
+use sustain_archive::{
     ArchiveError, Bucket, Credentials, Fetch, Keep, LEASE, Lead, Location, Members, Options, Policies,
     Precedent, Prune, Series, SeriesName, Standing, Survey, Unpruned, Upload, Uploaded, Verified, all_series,
     verify,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use sustain_archive::internal::{
+use sustain_archive::{
     ArchiveError, Archived, Bucket, Histories, Keep, Lead, Members, Now, Options, Policies, Prune, Record,
     Schedule, Series, SeriesName, Standing, Survey, Upload, Verified, read_histories, verify,
 };

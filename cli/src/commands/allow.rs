@@ -9,9 +9,9 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use sustain_node::admin::SocketAddress;
-use sustain_node::config::{self, Consent, Defaults, NodeSettings, ServiceSettings};
-use sustain_node::internal::{exit, routes, set_allowed};
+use sustain_node::config::{self, Config, Consent, Defaults, ServiceSettings};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes, set_allowed};
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 
@@ -53,9 +53,9 @@ struct Report<'a> {
 }
 
 pub(crate) fn run(args: &AllowArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let (path, settings) = selection.load_settings()?;
+    let (path, settings) = selection.load_config()?;
     let named: BTreeSet<Consent> = args.permissions.iter().map(|it| it.consent()).collect();
-    let old = &settings.options.allow;
+    let old = &settings.allow;
     let new = if args.remove { old - &named } else { old | &named };
     if new != *old {
         let text = set_allowed(&read_config(&path)?, &path, &new);
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &AllowArgs, selection: &Selection, output: &Output) -> R
 }
 
 /// Finds a service in the file whose running guest these changed permissions concern. A reload does not reach it.
-fn awaiting_restart(node: &NodeSettings, changed: &BTreeSet<Consent>) -> Option<ServiceName> {
+fn awaiting_restart(node: &Config, changed: &BTreeSet<Consent>) -> Option<ServiceName> {
     let changes_reach = changed.contains(&Consent::OutboundHost) || changed.contains(&Consent::OutboundLan);
     if !changes_reach || !Client::new(node.admin_socket.clone()).is_listening() {
         return None;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use sustain_inspect::{CatError, cat};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::RegionName;
 use sustain_store::error_chain;

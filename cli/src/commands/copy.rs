@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sustain_node::admin::{CopyCall, Copying};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 
 use crate::client::Client;

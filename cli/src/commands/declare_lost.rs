@@ -1,10 +1,9 @@
 //! `snapctl declare-lost`: abandons an unmerged branch.
 
 use clap::Args;
-use sustain_node::Loss;
 use sustain_node::admin::DeclareLostCall;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{Loss, exit, routes};
 use sustain_proto::ServiceName;
 
 use crate::exit_codes::EXIT_CODES;

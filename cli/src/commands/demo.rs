@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use sustain_node::config::DurabilityMode;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use crate::demo::{self, Source};

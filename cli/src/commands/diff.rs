@@ -7,7 +7,7 @@ use serde::Serialize;
 use sustain_inspect::{
     DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare_disks,
 };
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, escaped};
 use sustain_proto::{ServiceName, SnapshotId};
@@ -17,9 +17,8 @@ use crate::commands::files::opened::{Opened, exit_code};
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
-use crate::snapshot_name;
 use crate::target::Selection;
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Output limits without `--all`: ranges per region, files, and ranges per file.
 const REGION_RANGES: usize = 8;

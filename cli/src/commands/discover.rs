@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use clap::Args;
-use sustain_gossip::internal::search_lan;
-use sustain_node::internal::exit;
+use sustain_gossip::search_lan;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 /// Search the LAN for a node's peers (started by the node)

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 

@@ -8,12 +8,11 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
-use sustain_node::Daemon;
 use sustain_node::admin::doctor::{self, Finding, Level};
-use sustain_node::config::NodeSettings;
-use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, StatusQuery};
+use sustain_node::config::Config;
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, StatusQuery};
+use sustain_node::{Daemon, exit};
 use sustain_proto::human::{counted, escaped, quoted_path};
 use tokio::runtime::Builder;
 
@@ -46,7 +45,7 @@ struct Report {
 
 pub(crate) fn run(_: DoctorArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let is_named = selection.store.is_some() || !selection.config.is_empty();
-    let mut findings = match selection.load_settings() {
+    let mut findings = match selection.load_config() {
         Ok((path, node)) => {
             let what =
                 format!("{} configures node {} of cluster {}", path.display(), node.name, node.cluster);
@@ -63,7 +62,7 @@ pub(crate) fn run(_: DoctorArgs, selection: &Selection, output: &Output) -> Resu
 }
 
 /// Makes the checks in this process. What the probes would log is in the findings.
-fn examine(node: Option<&NodeSettings>) -> Vec<Finding> {
+fn examine(node: Option<&Config>) -> Vec<Finding> {
     tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::new(), || doctor::examine(node))
 }
 
@@ -75,7 +74,7 @@ fn without_config(failure: Failure) -> Finding {
     Finding::failure("config", failure.error, failure.hint.unwrap_or_else(|| "correct the file".to_owned()))
 }
 
-fn of_node(path: &Path, node: &NodeSettings) -> Vec<Finding> {
+fn of_node(path: &Path, node: &Config) -> Vec<Finding> {
     let client = Client::new(node.admin_socket.clone());
     let is_installed = path == Path::new(INSTALLED_CONFIG);
     let manual = format!("`snapctl node --config {}`", quoted_path(path));

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sustain_node::internal::{DrainCall, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{DrainCall, exit, routes};
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;

@@ -1,10 +1,9 @@
 //! `snapctl drill`: rehearses a takeover.
 
 use clap::Args;
-use sustain_node::DrillReport;
 use sustain_node::admin::ServiceCall;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{DrillReport, exit, routes};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sustain_node::admin::access::{ACCESS_PART_BYTES, AccessRequest};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::{GatherCall, GatherProgress};
-use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, CallerView, GatherOptions, GatherQuery};
+use sustain_node::exit;
 use sustain_node::operations::{self, Failure};
+use sustain_node::routes::{self, CallerView, GatherOptions, GatherQuery};
 use sustain_store::Progress;
 
 use crate::client::Client;
@@ -16,9 +16,8 @@ use crate::exit_codes::EXIT_CODES;
 use crate::install::is_root_at_installed_node;
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
-use crate::snapshot_name;
 use crate::target::{Selection, Target};
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Restore the regions of a snapshot as files in a directory
 ///
@@ -88,7 +87,7 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
     }
     if let Some(bytes) = value["bytes_lost"].as_u64().filter(|bytes| *bytes > 0) {
         code = exit::PARTIAL;
-        output.message(&format!("warning: {}", sustain_proto::internal::describe_markers(bytes)));
+        output.message(&format!("warning: {}", sustain_proto::describe_markers(bytes)));
     }
     output.result(&value, describe)?;
     Ok(code)

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use serde_json::json;
 use sustain_node::config::ServiceType;
-use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
-use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode};
+use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode, exit};
 use sustain_proto::Details;
 use sustain_proto::address::Address;
 use sustain_proto::human::{counted, escaped, quoted_path};
@@ -126,7 +125,7 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
     installation.check_new_node(&addresses)?;
     let failed = |error| Failure::new(exit::FAILURE, error_chain(&error));
     let mut node = NewNode::prepare(installation.directory()).map_err(failed)?;
-    node.options.clone_from(&addresses.options);
+    node.addresses.clone_from(&addresses.further);
     node.create_cluster(&args.cluster, details.clone(), addresses.listen(details.address, &[]))
         .map_err(failed)?;
     warn_of_architecture(output);

@@ -5,8 +5,8 @@ use std::num::NonZeroU16;
 use clap::Args;
 use sustain_node::admin::InviteCall;
 use sustain_node::config::Duration;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;

@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
-use sustain_gossip::JoinError;
-use sustain_gossip::internal::{entry_ports, is_witness};
+use sustain_gossip::{JoinError, entry_ports, is_witness};
 use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, save};
-use sustain_node::internal::exit;
-use sustain_node::internal::{add_settings, lines_without_flag, offered_settings, vm_lines_without_flag};
 use sustain_node::operations::Failure;
-use sustain_node::{Adoptable, JoinedError, NewNode, adopt};
+use sustain_node::{
+    Adoptable, JoinedError, NewNode, adopt, exit, lines_without_flag, offered_settings, vm_lines_without_flag,
+};
 use sustain_proto::address::Address;
 use sustain_proto::human::quoted_path;
 use sustain_proto::join::{JoinRefusal, Offered, Token, Welcome};
@@ -201,9 +200,10 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     }
     let seed = token.addresses.first().copied().unwrap_or(details.address);
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
-    (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
-    node.options.behind_nat = addresses.first.is_none() && !sustain_gossip::is_local(details.address.ip());
-    node.options.public_entry = public_ports(&args, granted_ports(&welcome, node.key.node_id()), output);
+    node.addresses = addresses.further;
+    node.token_addresses.clone_from(&token.addresses);
+    node.behind_nat = addresses.first.is_none() && !sustain_gossip::is_local(details.address.ip());
+    node.public_entry = public_ports(&args, granted_ports(&welcome, node.key.node_id()), output);
     let config = node.finish((token.inviter, seed), welcome, listen);
     let mut config = config.map_err(|error| local_failure(&error))?;
     if let Some(installation) = &installation {
@@ -301,7 +301,7 @@ fn adopt_service(
     };
     let text = read_config(path)?;
     // This can fail, for example if another service on this node uses the port.
-    match add_settings(&text, path, &service) {
+    match config::add_service(&text, path, &service.with_named_defaults(), &[]).map(|(text, _)| text) {
         Ok(text) => {
             save(path, &text).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
             (report.added, report.warning) = (true, address_warning(&service));

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::{exit, routes};
-use sustain_node::log;
 use sustain_node::operations::Failure;
+use sustain_node::{exit, log, routes};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 use sustain_store::Store;

@@ -4,10 +4,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::Safety;
 use sustain_node::admin::{MoveCall, Moving};
-use sustain_node::internal::{NodeReport, ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{NodeReport, Safety, ServiceReport, exit, routes};
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName, Term};
 
@@ -106,7 +105,7 @@ fn settled_primary(node: &NodeReport, name: &ServiceName) -> Option<NodeId> {
     let service = node.service(name)?;
     let is_failing_over =
         node.verdicts.iter().any(|it| it.service == *name && it.safety == Safety::FailingOver);
-    if is_failing_over || service.health.handing_over {
+    if is_failing_over || service.status.handing_over {
         return None;
     }
     service.status.server
@@ -144,7 +143,7 @@ fn wait_until_running(
             return Err(Failure::new(exit::PARTIAL, message).with_hint(hint));
         }
         // The primary bounds the time for which it sends a guest's memory.
-        if service.is_some_and(|service| service.health.disk_only && service.health.handing_over) {
+        if service.is_some_and(|service| service.status.disk_only && service.status.handing_over) {
             started = Instant::now();
         }
         if started.elapsed() >= timeout {
@@ -173,7 +172,7 @@ impl Handover {
     fn next(self, now: Instant, node: &NodeReport, name: &ServiceName) -> Self {
         let Some(service) = node.service(name) else { return Self::Unreported };
         let Some(term) = service.status.term else { return Self::Unreported };
-        if service.health.handing_over {
+        if service.status.handing_over {
             return Self::Active(term);
         }
         let is_serving = node.verdicts.iter().any(|it| it.service == *name && it.is_serving);
@@ -216,7 +215,7 @@ impl Takeovers {
             return None;
         }
         // A stopped service takes no further snapshots. Its state is known once the takeover is complete.
-        let is_stopped = service.health.power == Some(PowerState::Stopped);
+        let is_stopped = service.status.power == Some(PowerState::Stopped);
         // During a takeover the reported number stays constant until the new primary takes its first snapshot.
         (is_stopped || current.seq > latest.seq).then_some(primary)
     }

@@ -2,16 +2,15 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, PinCall, UnpinCall};
+use sustain_node::{exit, routes};
 use sustain_proto::PinName;
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::{Output, to_value};
-use crate::snapshot_name;
 use crate::target::{Selection, Target};
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Keep a snapshot until it is unpinned
 ///

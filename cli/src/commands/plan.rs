@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use sustain_gossip::{Answer, Lines, Question, Study};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use crate::output::Output;

@@ -17,10 +17,10 @@ use serde::Deserialize;
 use serde_json::Value;
 use sustain_node::admin::PushCall;
 use sustain_node::config::Config;
-use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, CallerView};
+use sustain_node::exit;
 use sustain_node::limits::CHANGED_LIST_BYTES_MAX;
 use sustain_node::operations::{self, Failure, PushFiles, RegionFile, is_process_relative};
+use sustain_node::routes::{self, CallerView};
 use sustain_proto::human::counted;
 use sustain_proto::{NodeId, RegionName, ServiceName};
 
@@ -29,9 +29,8 @@ use crate::exit_codes::EXIT_CODES;
 use crate::install::{Handoff, is_root_at_installed_node};
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
-use crate::snapshot_name;
 use crate::target::{Selection, Target};
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Create a snapshot from files
 ///

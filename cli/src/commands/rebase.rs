@@ -2,9 +2,9 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, RebaseCall};
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 

@@ -5,8 +5,8 @@ use std::io::{BufRead, IsTerminal};
 use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::RemoveCall;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;

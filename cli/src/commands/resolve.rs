@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sustain_node::admin::{ResolveCall, Resolved};
-use sustain_node::internal::{NodeReport, ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{NodeReport, ServiceReport, exit, routes};
 use sustain_proto::ServiceName;
 
 use crate::exit_codes::EXIT_CODES;
@@ -62,9 +62,9 @@ pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> 
 
 /// Whether this node reports no conflict, and the restored VM has taken a snapshot.
 fn is_in_effect(node: &NodeReport, resolved: &Resolved) -> bool {
-    let Some(ServiceReport { status, health, .. }) = node.service(&resolved.service) else { return false };
+    let Some(ServiceReport { status, .. }) = node.service(&resolved.service) else { return false };
     let has_saved = |seq: u64| status.term >= Some(resolved.term) && status.running_seq > Some(seq);
-    health.conflicts.is_empty() && resolved.restored_seq.is_none_or(has_saved)
+    status.conflicts.is_empty() && resolved.restored_seq.is_none_or(has_saved)
 }
 
 fn describe(resolved: &Resolved) -> String {

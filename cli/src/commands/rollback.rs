@@ -4,16 +4,15 @@ use clap::Args;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{ChooseCall, Chosen, Outcome, RollbackCall};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
-use crate::snapshot_name;
 use crate::target::Selection;
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Return a service to an earlier snapshot
 ///

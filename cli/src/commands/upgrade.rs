@@ -1,9 +1,9 @@
 //! `snapctl upgrade`: moves a store or a cluster to the newest formats.
 
 use clap::Args;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upgrade::{self, FormerDefault, ServiceUpgrade, UpgradeCall, UpgradeOutput};
+use sustain_node::{exit, routes};
 
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;

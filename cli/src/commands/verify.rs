@@ -2,9 +2,9 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::verify::{self, VerifyCall};
+use sustain_node::{exit, routes};
 use sustain_proto::human::counted;
 use sustain_store::{Pace, Sample};
 
@@ -12,9 +12,8 @@ use crate::exit_codes::EXIT_CODES;
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::sizes::size;
-use crate::snapshot_name;
 use crate::target::{Selection, Target};
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Verify the store and quarantine damaged packs
 ///

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use sustain_gossip::SnapshotLevel;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::limits::FILES_TOLERANCE;
 use sustain_node::operations::Failure;
 use sustain_proto::human::counted;

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde::Deserialize;
 use sustain_node::admin::doctor::Finding;
 use sustain_node::config::ServiceSpec;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::copier::Format;

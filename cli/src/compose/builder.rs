@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::ValueEnum;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT, cannot};

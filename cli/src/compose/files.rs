@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::copier::tree::Tree;

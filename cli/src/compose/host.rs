@@ -9,7 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use tempfile::TempDir;
 

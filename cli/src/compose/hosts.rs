@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::os::unix::fs::FileExt;
 
 use sustain_node::config::ServiceSpec;
-use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, Host as Node};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, Host as Node};
 
 use super::copier::tree::Tree;
 use super::host::{Host, cannot};

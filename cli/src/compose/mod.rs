@@ -39,8 +39,8 @@ mod translate;
 pub(crate) mod volumes;
 
 use sustain_node::admin::services::Editable;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 
 use crate::session::Guest;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::Serialize;
+use sustain_node::appliance_probe;
 use sustain_node::config::{DurabilityMode, ServiceSpec};
-use sustain_node::internal::appliance_probe;
 use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
-use sustain_vmdriver::internal::CommonCpu;
+use sustain_vmdriver::CommonCpu;
 
 use super::host::Host;
 use super::ports::{Network, Published};

@@ -1,6 +1,6 @@
 //! Logic: the space that is left for files in the guest.
 
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use crate::text;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use sustain_node::admin::access::AccessRequest;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::wire::PowerState;
 
@@ -110,7 +110,7 @@ impl Stager {
 
     fn is_powered(&self) -> bool {
         let Ok(node) = self.guest.client.status() else { return false };
-        node.service(&self.guest.service).is_some_and(|it| it.health.power != Some(PowerState::Stopped))
+        node.service(&self.guest.service).is_some_and(|it| it.status.power != Some(PowerState::Stopped))
     }
 
     fn wait_for_guest(&self) -> Result<(), Failure> {

@@ -10,13 +10,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use sustain_node::admin::EventsQuery;
 use sustain_node::clock::wall_ms;
 use sustain_node::config::{
-    ClientAddresses, Config, DurabilityMode, ServiceConfig, ServiceOptions, add_service_with,
+    ClientAddresses, Config, DurabilityMode, ServiceConfig, ServiceSettings, add_service,
 };
 use sustain_node::events::NodeEvent;
-use sustain_node::internal::routes::{self, StatusQuery};
-use sustain_node::internal::{NodeReport, exit};
 use sustain_node::operations::Failure;
-use sustain_node::{ClusterPlan, PlannedNode};
+use sustain_node::routes::{self, StatusQuery};
+use sustain_node::{ClusterPlan, NodeReport, PlannedNode, exit};
 use sustain_proto::NodeId;
 use sustain_store::error_chain;
 use tempfile::TempDir;
@@ -112,13 +111,14 @@ fn complete(
     let mut text = toml::to_string(&config).map_err(|error| unusable(&error))?;
     for mut service in services {
         configure(&mut service)?;
-        let mut options = ServiceOptions::default();
+        let mut service = ServiceSettings::from(service);
+        let options = &mut service.options;
         options.durability = Some(durability);
         // The counter has no use for its clients' addresses, and the timeline shows a snapshot for each interval.
         options.client_addresses = Some(ClientAddresses::Hidden);
-        options.idle_interval = Some(service.interval);
-        text = add_service_with(&text, path, &service, &options)
-            .map_err(|error| unusable(&error_chain(&error)))?;
+        options.idle_interval = Some(service.config.interval);
+        (text, _) =
+            add_service(&text, path, &service, &[]).map_err(|error| unusable(&error_chain(&error)))?;
     }
     std::fs::write(path, text).map_err(|error| unusable(&error))
 }

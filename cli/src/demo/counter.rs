@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use parking_lot::Mutex;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::workload::Response;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use sustain_node::clock::wall_ms;
 use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use sustain_node::config::{CommandConfig, DriverKind, ServiceConfig};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 

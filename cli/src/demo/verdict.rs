@@ -4,7 +4,7 @@
 use serde::Serialize;
 use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 

@@ -2,8 +2,7 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 
-use sustain_node::config::NodeOptions;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::address::Address;
 use sustain_proto::limits::{NODE_ADDRESSES_MAX, NODE_HOST_NAMES_MAX};
@@ -21,8 +20,8 @@ pub(crate) fn parse_host(text: &str) -> Result<Address, String> {
 pub(crate) struct Addresses {
     /// The first, as an IP address for the roster. `None` if there is none, or if it is a name that does not resolve.
     pub(crate) first: Option<SocketAddr>,
-    /// The configuration keys for the rest.
-    pub(crate) options: NodeOptions,
+    /// The rest, for the key `addresses`.
+    pub(crate) further: Vec<Address>,
     /// The port to listen on.
     pub(crate) port: u16,
     listen: Option<SocketAddr>,
@@ -50,10 +49,10 @@ impl Addresses {
             output.message(&format!("warning: {warning}"));
         }
         let first = resolved.first().copied().flatten();
-        let mut options = NodeOptions::default();
-        options.addresses = given.iter().filter(|it| first.is_none() || it.ip() != first).cloned().collect();
+        let further: Vec<Address> =
+            given.iter().filter(|it| first.is_none() || it.ip() != first).cloned().collect();
         let names = given.iter().filter(|address| address.ip().is_none()).count();
-        if options.addresses.len() >= NODE_ADDRESSES_MAX || names > NODE_HOST_NAMES_MAX {
+        if further.len() >= NODE_ADDRESSES_MAX || names > NODE_HOST_NAMES_MAX {
             let what = format!(
                 "too many addresses: a node has at most {NODE_ADDRESSES_MAX}, of which {NODE_HOST_NAMES_MAX} may be \
                  host names; a name in the first place counts twice"
@@ -62,7 +61,7 @@ impl Addresses {
                 .with_hint("the node announces the addresses of its interfaces by itself"));
         }
         let port = listen.map(|it| it.port()).or(given.first().map(Address::port)).unwrap_or(default_port);
-        Ok(Self { first, options, port, listen })
+        Ok(Self { first, further, port, listen })
     }
 
     /// The address of a cluster's first node.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use toml::{Table, Value};
 
@@ -53,7 +53,7 @@ fn make_absolute(table: &mut Table) {
 mod tests {
     use clap::Parser;
     use sustain_node::NewNode;
-    use sustain_node::config::{Consent, NodeSettings, parse_settings};
+    use sustain_node::config::{Config, Consent, parse};
     use sustain_proto::Details;
 
     use super::*;
@@ -66,14 +66,14 @@ mod tests {
         options: NodeOptions,
     }
 
-    fn installed(arguments: &[&str]) -> NodeSettings {
+    fn installed(arguments: &[&str]) -> Config {
         let directory = tempfile::tempdir().unwrap();
         let address = "192.0.2.1:7411".parse().unwrap();
         let details = Details { name: "attic".to_owned(), address, domain: String::new(), priority: 1 };
         let node = NewNode::prepare(directory.path()).unwrap();
         let staged = std::fs::read_to_string(node.create_cluster("home", details, None).unwrap()).unwrap();
         let options = Line::parse_from([&["init"], arguments].concat()).options;
-        parse_settings(&installed_config(&staged, &options).unwrap(), Path::new(CONFIG)).unwrap()
+        parse(&installed_config(&staged, &options).unwrap(), Path::new(CONFIG)).unwrap()
     }
 
     #[test]
@@ -84,14 +84,14 @@ mod tests {
             assert_eq!(path.parent().unwrap(), Path::new(STATE));
         }
         assert!(node.http.unwrap().ip().is_loopback());
-        assert!(node.options.allow.is_empty());
+        assert!(node.allow.is_empty());
     }
 
     #[test]
     fn the_options_reach_the_configuration() {
         let node = installed(&["--http", "192.0.2.1", "--allow", "outbound,hooks", "--allow", "hooks"]);
         assert_eq!(node.http.unwrap().to_string(), "192.0.2.1:7480");
-        assert_eq!(node.options.allow, [Consent::Hooks, Consent::Outbound].into());
+        assert_eq!(node.allow, [Consent::Hooks, Consent::Outbound].into());
         assert_eq!(installed(&["--http", "off"]).http, None);
         assert!(Line::try_parse_from(["init", "--http", "127.0.0.1:0"]).is_err());
     }

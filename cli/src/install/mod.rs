@@ -19,7 +19,7 @@ use std::process::Command;
 
 use serde::Serialize;
 use sustain_node::config::{self, Config};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, FromArgMatches};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_proto::human::{escaped, escaped_lines, quoted};
 
 use super::Output;

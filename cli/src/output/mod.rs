@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 
 use serde::Serialize;
 use serde_json::Value;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{escaped_json, escaped_lines};
 

@@ -3,7 +3,7 @@
 pub(crate) mod time;
 
 use jiff::{Timestamp, Zoned};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_proto::human::quoted;
 use sustain_proto::{PinName, ServiceName};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use sustain_testkit::http;
 use sustain_testkit::network::Network;
-use sustain_vmdriver::VmSpec;
+use sustain_vmdriver::MachineSpec;
 
 /// The floating address.
 const ADDRESS: &str = "10.77.0.100";
@@ -75,7 +75,7 @@ impl Drop for Machine {
 
 /// A script that boots the guest as the first primary does.
 fn boot_script(guest: &Path, accel: &str, pid_file: &str) -> String {
-    let spec = VmSpec::new("counter".parse().unwrap(), guest.join("vmlinuz"));
+    let spec = MachineSpec::with_kernel("counter".parse().unwrap(), guest.join("vmlinuz"));
     format!(
         "#!/bin/sh\nqemu-system-x86_64 -nodefaults -no-user-config -display none \
          -accel {accel} -machine {} -cpu {} -m 256M \

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use sustain_vmdriver::VmSpec;
+use sustain_vmdriver::MachineSpec;
 
 use crate::Outcome;
 
@@ -26,7 +26,7 @@ pub(crate) struct Baseline {
 }
 
 impl Baseline {
-    pub(crate) fn start(spec: &VmSpec, qemu: &Path, dir: &Path) -> Outcome<Self> {
+    pub(crate) fn start(spec: &MachineSpec, qemu: &Path, dir: &Path) -> Outcome<Self> {
         fs::create_dir_all(dir)?;
         let image = dir.join("state.qcow2");
         let status =

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use sustain_proto::ServiceName;
-use sustain_vmdriver::{DiskSpec, PortForward, Vm, VmSpec};
+use sustain_vmdriver::{DiskSpec, MachineSpec, PortForward, Vm};
 
 use crate::Outcome;
 
@@ -20,8 +20,8 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The spec of the mail guest, with its ports forwarded.
-pub(crate) fn spec(guest: &Path, memory_mib: u64) -> Outcome<VmSpec> {
-    let mut spec = VmSpec::new(ServiceName::new("bench-mail")?, guest.join("vmlinuz"));
+pub(crate) fn spec(guest: &Path, memory_mib: u64) -> Outcome<MachineSpec> {
+    let mut spec = MachineSpec::with_kernel(ServiceName::new("bench-mail")?, guest.join("vmlinuz"));
     spec.accel = serde_json::from_value(sustain_testkit::accel::name().into())?;
     spec.initramfs = Some(guest.join("initramfs.cpio.gz"));
     spec.memory_bytes = memory_mib << 20;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use sustain_vmdriver::disk::DiskOptions;
-use sustain_vmdriver::{GuestCommand, QemuDriver, SnapshotTimings, Vm, VmDriver, VmSpec};
+use sustain_vmdriver::{GuestCommand, MachineSpec, QemuDriver, SnapshotTimings, Vm, VmDriver};
 
 use crate::client::{Pinger, connect};
 use crate::load::{CPUS, Load, disk_server, port, read_line, spec, wait_for_banner};
@@ -87,7 +87,7 @@ pub(crate) fn measure(bench: &mut Bench, guest: &Path, scratch: &Path) -> Outcom
     Ok(())
 }
 
-fn snapshots(bench: &mut Bench, vm: &mut dyn Vm, spec: &VmSpec, imap: SocketAddr) -> Outcome<Figures> {
+fn snapshots(bench: &mut Bench, vm: &mut dyn Vm, spec: &MachineSpec, imap: SocketAddr) -> Outcome<Figures> {
     let interval = Duration::from_millis(bench.options.interval_ms);
     let mut figures = Figures::default();
     let imap = Imap::open(imap)?;

@@ -26,7 +26,7 @@ use options::Options;
 use sustain_proto::{NodeId, RegionName, ServiceName};
 use sustain_store::{Push, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
 use sustain_vmdriver::{
-    PortForward, QemuDriver, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmDriver, VmSpec,
+    MachineSpec, PortForward, QemuDriver, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmDriver,
 };
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -104,9 +104,11 @@ struct Bench {
 }
 
 impl Bench {
-    fn spec(&self, mib: u64) -> Outcome<VmSpec> {
-        let mut spec =
-            VmSpec::new(ServiceName::new(format!("bench-{mib}"))?, self.options.guest.join("vmlinuz"));
+    fn spec(&self, mib: u64) -> Outcome<MachineSpec> {
+        let mut spec = MachineSpec::with_kernel(
+            ServiceName::new(format!("bench-{mib}"))?,
+            self.options.guest.join("vmlinuz"),
+        );
         spec.accel = serde_json::from_value(sustain_testkit::accel::name().into())?;
         spec.initramfs = Some(self.options.guest.join("initramfs.cpio.gz"));
         spec.memory_bytes = mib << 20;
@@ -115,7 +117,7 @@ impl Bench {
     }
 
     /// Takes one snapshot into the store, as a node does.
-    fn snapshot(&mut self, vm: &mut dyn Vm, spec: &VmSpec) -> Outcome<SnapshotTimings> {
+    fn snapshot(&mut self, vm: &mut dyn Vm, spec: &MachineSpec) -> Outcome<SnapshotTimings> {
         let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([1; 32]), nonce: 1 };
         let request = PushRequest { service: spec.service.clone(), lineage, time_ms: 0 };
         let mut push = self.store.begin_push(request)?;
@@ -126,7 +128,7 @@ impl Bench {
         Ok(timings)
     }
 
-    fn measure(&mut self, vm: &mut dyn Vm, spec: &VmSpec, pages: u64) -> Outcome<Figures> {
+    fn measure(&mut self, vm: &mut dyn Vm, spec: &MachineSpec, pages: u64) -> Outcome<Figures> {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
         set_load(address, pages)?;
         // The first snapshot after an idle period is not representative.

@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use sustain_vmdriver::{Vm, VmSpec};
+use sustain_vmdriver::{MachineSpec, Vm};
 
 use crate::client::spins;
 use crate::{Bench, Outcome, median};
@@ -59,7 +59,7 @@ fn vcpu_ns(pid: u32) -> Outcome<(f64, f64)> {
 }
 
 impl Bench {
-    fn window(&mut self, vm: &mut dyn Vm, spec: &VmSpec, mode: Mode) -> Outcome<Window> {
+    fn window(&mut self, vm: &mut dyn Vm, spec: &MachineSpec, mode: Mode) -> Outcome<Window> {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
         let interval = Duration::from_millis(self.options.interval_ms);
         let (before, since) = spins(address)?;
@@ -85,7 +85,7 @@ impl Bench {
     }
 
     /// Returns the slowdown in percent, and prints a table of all modes.
-    pub(crate) fn slowdown_percent(&mut self, vm: &mut dyn Vm, spec: &VmSpec) -> Outcome<f64> {
+    pub(crate) fn slowdown_percent(&mut self, vm: &mut dyn Vm, spec: &MachineSpec) -> Outcome<f64> {
         let address = vm.forwards().first().ok_or("the VM forwards no port")?.host;
         // The first request starts the guest's compute thread.
         spins(address)?;

@@ -47,7 +47,7 @@ pub const TARGETS: [Target; 40] = [
     target("join", join),
     target("swim", swim),
     target("datagram", sustain_gossip::path_fuzzing::datagram),
-    target("keeper", sustain_gossip::keeper::fuzzing::messages),
+    target("keeper", sustain_gossip::replicator::fuzzing::messages),
     target("partitions", sustain_inspect::fuzzing::partitions),
     target("boot-files", sustain_vmdriver::images::fuzzing::boot_files),
     target("definitions", sustain_node::definitions::fuzzing::messages),

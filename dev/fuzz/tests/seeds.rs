@@ -4,14 +4,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::process::Command;
+use std::{fs, io};
 
 use sustain_fuzz::TARGETS;
-use sustain_gossip::keeper::{codec, fuzzing as replication_fuzzing};
 use sustain_gossip::membership::{Swim, SwimAction, SwimConfig};
+use sustain_gossip::replicator::{codec, fuzzing as replication_fuzzing};
 use sustain_proto::join::{JoinAnswer, JoinRefusal, JoinRequest, Offered, Token, Welcome};
 use sustain_proto::wire::{
     AnyRequest, Ask, Ballot, BranchReport, Call, Cursor, Denial, Granted, Heartbeat, HeldFragments, Lane,

@@ -4,7 +4,6 @@
 //! `tests/workspace.rs` runs them all over the repository. Run it with `cargo test -p sustain-tidy`.
 
 mod arrows;
-mod confined;
 mod finding;
 mod header;
 mod layers;
@@ -20,7 +19,6 @@ mod walk;
 mod words;
 
 pub use arrows::check_arrows;
-pub use confined::check_confined;
 pub use finding::Finding;
 pub use header::check_header;
 pub use layers::check_layers;

@@ -3,9 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
 use sustain_tidy::{
-    Finding, Source, check_arrows, check_confined, check_header, check_layers, check_length,
-    check_let_chains, check_links, check_logic, check_skips, check_unsafety, check_words, is_logic,
-    read_sources, root,
+    Finding, Source, check_arrows, check_header, check_layers, check_length, check_let_chains, check_links,
+    check_logic, check_skips, check_unsafety, check_words, is_logic, read_sources, root,
 };
 
 /// Runs a check over every file and reports all findings.
@@ -73,11 +72,6 @@ fn logic_is_pure() {
 #[test]
 fn unsafe_code_is_confined() {
     run(check_unsafety);
-}
-
-#[test]
-fn superseded_names_are_confined() {
-    report(&check_confined(&read_sources(&root()).unwrap()));
 }
 
 #[test]

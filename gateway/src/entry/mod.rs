@@ -13,7 +13,6 @@ use crate::window::Budget;
 
 /// What bytes from the tunnel have caused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum News<'a> {
     /// This connection may now be read or written, or has ended.
     Connection(u64),

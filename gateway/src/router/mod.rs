@@ -25,7 +25,6 @@ use crate::window::Budget;
 
 /// What a service's configuration says about its clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Settings {
     /// Whether the guest sees its clients' addresses instead of the router's.
     pub has_real_addresses: bool,
@@ -162,7 +161,14 @@ impl Router {
         self.settings = settings;
     }
 
-    pub(crate) const fn limit_input(&mut self, window_bytes_max: Option<u64>) {
+    /// Tells the router that its guest boots from a disk which may have the effects of any unanswered request. Its entry
+    /// nodes then repeat none of those.
+    pub const fn forbid_replay(&mut self) {
+        self.origin = Some(crate::message::ORIGIN_DISK_ONLY);
+    }
+
+    /// Limits the input that each client may send ahead of the commits, or removes that limit.
+    pub const fn limit_input(&mut self, window_bytes_max: Option<u64>) {
         self.budget.window_bytes_max = window_bytes_max;
     }
 

@@ -5,7 +5,7 @@ use crate::connection::{Connection, Owner};
 use crate::flows::Flow;
 use crate::limits::SESSIONS_MAX;
 use crate::message::{Ending, Open, ToEntry, ToRouter, TunnelError};
-use crate::session::{Identity, Link, Session};
+use crate::session::{GuestPorts, Identity, Link, Session};
 use crate::tcp::Tcp;
 
 /// Sequence numbers advance as in RFC 9293, so that a new connection can replace one in TIME-WAIT.
@@ -72,6 +72,13 @@ impl Router {
     #[must_use]
     pub const fn frozen(&self) -> Option<u64> {
         self.frozen
+    }
+
+    /// Limits the ports to which a tunnel's further connections and datagrams may go.
+    pub fn limit_ports(&mut self, tunnel: Tunnel, ports: GuestPorts) {
+        if let Ok(link) = self.link(tunnel) {
+            link.ports = Some(ports);
+        }
     }
 
     pub(crate) fn link(&mut self, tunnel: Tunnel) -> Result<&mut Link, TunnelError> {

@@ -7,10 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::internal::InputPart;
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Call, Message, Reply, Request, Response};
-use sustain_proto::{NodeId, ServiceName, SnapshotId};
+use sustain_proto::{InputPart, NodeId, ServiceName, SnapshotId};
 
 use crate::config::Peer;
 use crate::membership::RemovedNode;
@@ -100,8 +99,7 @@ pub trait Handler: Send + Sync + 'static {
         Box::pin(incoming.refuse("this node runs no services"))
     }
 
-    /// Receives a part of an upload into a guest. This method may change in any release.
-    #[doc(hidden)]
+    /// Receives a part of an upload into a guest.
     fn input(
         &self,
         from: NodeId,

@@ -12,24 +12,24 @@ use crate::net::paths::Path;
 use crate::net::paths::echo::PacketSizes;
 use crate::net::quic::SocketBuffers;
 
-/// The bytes that this node has sent to others since it started, with all headers and retransmissions.
-#[must_use]
-pub fn sent_bytes(cluster: &Cluster) -> u64 {
-    cluster.layers.net.paths.sent_bytes()
-}
-
-/// The buffers of the cluster's socket.
-#[must_use]
-pub fn socket_buffers(cluster: &Cluster) -> SocketBuffers {
-    cluster.layers.net.buffers
-}
-
-/// Tests whether the path to a peer carries the packets that QUIC needs. It takes up to a few seconds.
-pub async fn packet_sizes(cluster: &Cluster, peer: NodeId) -> PacketSizes {
-    cluster.layers.net.packet_sizes(peer).await
-}
-
 impl Cluster {
+    /// The bytes that this node has sent to others since it started, with all headers and retransmissions.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.layers.net.paths.sent_bytes()
+    }
+
+    /// The buffers of the cluster's socket.
+    #[must_use]
+    pub fn socket_buffers(&self) -> SocketBuffers {
+        self.layers.net.buffers
+    }
+
+    /// Tests whether the path to a peer carries the packets that QUIC needs. It takes up to a few seconds.
+    pub async fn packet_sizes(&self, peer: NodeId) -> PacketSizes {
+        self.layers.net.packet_sizes(peer).await
+    }
+
     /// The path to each reachable peer.
     #[must_use]
     pub fn paths(&self) -> BTreeMap<NodeId, Path> {

@@ -3,9 +3,8 @@
 //! It votes, reads the state of services, and passes clients on. A storage-only node also takes part in replication. A
 //! control request that is not listed here is refused.
 
-use sustain_proto::internal::{CapabilityReport, CapabilitySet};
 use sustain_proto::wire::{Ballot, Call, Reply, Request, Response};
-use sustain_proto::{NodeId, StoreFormat};
+use sustain_proto::{CapabilityReport, CapabilitySet, NodeId, StoreFormat};
 
 use crate::cluster::Layers;
 use crate::membership::witness::{Ports, Restriction};

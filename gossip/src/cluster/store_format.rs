@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use sustain_proto::internal::{Capability, CapabilitySet};
 use sustain_proto::wire::Versions;
-use sustain_store::internal::{Capabilities, capabilities};
-use sustain_store::{Store, error_chain};
+use sustain_proto::{Capability, CapabilitySet};
+use sustain_store::{Capabilities, Store, error_chain};
 
 use super::Layers;
 use crate::limits;
@@ -17,7 +16,7 @@ const FORMAT_2_SINCE: u16 = 5;
 /// nor take over from them, so it is refused and told to upgrade.
 pub(super) fn versions(supported: Versions, store: &Store) -> Versions {
     let for_store = if store.format().admits_wire_version_4() { supported.least() } else { FORMAT_2_SINCE };
-    let least = capabilities(store).iter().map(Capability::since).fold(for_store, u16::max);
+    let least = store.capabilities().iter().map(Capability::since).fold(for_store, u16::max);
     supported.since(least).unwrap_or(supported)
 }
 
@@ -26,7 +25,8 @@ pub(super) async fn follow(layers: Arc<Layers>) {
     let net = &layers.net;
     let store = &layers.transfers.store;
     loop {
-        let is_final = !store.format().admits_wire_version_4() && capabilities(store) == CapabilitySet::all();
+        let is_final =
+            !store.format().admits_wire_version_4() && store.capabilities() == CapabilitySet::all();
         if let Err(error) = net.restrict(versions(net.tuning.versions, store)) {
             tracing::warn!(error = error_chain(&error), "cannot refuse peers of an earlier release");
         }

@@ -1,25 +1,26 @@
-//! What uploads into a guest need from the cluster, beyond its public interface.
+//! What uploads into a guest need from the cluster.
 
-use sustain_proto::internal::InputPart;
 use sustain_proto::wire::{AnyRequest, Call};
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{InputPart, NodeId, ServiceName};
 
 use super::Cluster;
 use crate::error::RequestError;
 use crate::net::exchange::Exchange;
 use crate::net::forward::{self, ForwardStream};
 
-/// Opens the stream for a part of an upload. Its bytes go after those of clients.
-///
-/// # Errors
-/// The peer is unknown or unreachable, speaks an older wire version, or refuses.
-pub async fn open_input(
-    cluster: &Cluster,
-    to: NodeId,
-    service: ServiceName,
-    part: InputPart,
-) -> Result<ForwardStream, RequestError> {
-    let exchange = Exchange { to, what: "an upload" };
-    let open = forward::open(&cluster.layers.net, exchange, AnyRequest::Call(service, Call::Input(part)));
-    cluster.until_stopped(open).await.inspect(ForwardStream::defer)
+impl Cluster {
+    /// Opens the stream for a part of an upload. Its bytes go after those of clients.
+    ///
+    /// # Errors
+    /// The peer is unknown or unreachable, speaks an older wire version, or refuses.
+    pub async fn open_input(
+        &self,
+        to: NodeId,
+        service: ServiceName,
+        part: InputPart,
+    ) -> Result<ForwardStream, RequestError> {
+        let exchange = Exchange { to, what: "an upload" };
+        let open = forward::open(&self.layers.net, exchange, AnyRequest::Call(service, Call::Input(part)));
+        self.until_stopped(open).await.inspect(ForwardStream::defer)
+    }
 }

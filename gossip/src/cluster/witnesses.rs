@@ -13,6 +13,13 @@ use crate::membership::driver::registry;
 use crate::membership::witness::{Ports, Restriction, is_witness};
 
 impl Cluster {
+    /// The members that are witnesses, which may include this node.
+    #[must_use]
+    pub fn witnesses(&self) -> BTreeSet<NodeId> {
+        let members = self.layers.membership.registry.members().into_iter();
+        members.filter(|(_, details)| is_witness(&details.domain)).map(|(node, _)| node).collect()
+    }
+
     /// Creates an invitation that lets one witness or storage-only node join within `valid_for`.
     ///
     /// # Errors
@@ -41,11 +48,4 @@ impl Cluster {
     pub async fn restrict(&self, node: NodeId, ports: Ports) -> Result<(), MembershipError> {
         registry::restrict(&self.layers.membership, node, ports).await
     }
-}
-
-/// The members that are witnesses, which may include this node.
-#[must_use]
-pub fn witnesses(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let members = cluster.layers.membership.registry.members().into_iter();
-    members.filter(|(_, details)| is_witness(&details.domain)).map(|(node, _)| node).collect()
 }

@@ -102,7 +102,6 @@ impl ClusterConfig {
 
 /// How a node finds its peers and is found, beyond the addresses in the roster.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct PathConfig {
     /// The addresses and host names at which this node is reached. It adds those of its interfaces.
     pub addresses: Vec<Address>,

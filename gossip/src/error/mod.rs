@@ -12,7 +12,6 @@ pub use roster::{RosterError, RosterFileError, StatementError};
 
 /// The category of an error. It determines the exit code of the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// No such node, snapshot or file.
     NotFound,
@@ -47,7 +46,6 @@ impl From<sustain_store::ErrorKind> for ErrorKind {
 
 /// An error from starting a cluster node.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// A setting is invalid.
     #[error("invalid cluster settings")]
@@ -119,7 +117,6 @@ impl StartError {
 
 /// An error from changing the membership.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum MembershipError {
     /// The roster rejects the change.
     #[error(transparent)]
@@ -157,7 +154,6 @@ impl MembershipError {
 
 /// An error from a request to a peer.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RequestError {
     /// The node is not in the cluster.
     #[error("node {} is not in this cluster", node.short())]
@@ -277,7 +273,6 @@ impl RequestError {
 
 /// An error from gathering a snapshot.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum GatherError {
     /// No peer responded.
     #[error("cannot gather snapshot {}: no other node is reachable", id.short())]
@@ -398,7 +393,6 @@ pub struct ChunkError {
 
 /// An error from setting up TLS with a node key.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TlsError {
     /// The certificate cannot be created.
     #[error("cannot create a certificate from the node key")]
@@ -425,7 +419,6 @@ pub struct TuningError {
 
 /// Why a purge is not complete yet.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PurgeError {
     /// Other work on the service has to end first.
     #[error("the service's data is still in use")]

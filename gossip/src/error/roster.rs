@@ -7,7 +7,6 @@ use sustain_proto::{CodecError, DetailsError, NodeId};
 
 /// The reason why the roster rejects a change or a fact.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RosterError {
     /// The statement cannot be signed, or its signature is invalid.
     #[error(transparent)]
@@ -51,7 +50,6 @@ pub enum RosterError {
 
 /// An error from signing or verifying a statement.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StatementError {
     /// The statement cannot be encoded.
     #[error("cannot encode a roster statement")]
@@ -66,7 +64,6 @@ pub enum StatementError {
 
 /// An error from reading or writing the roster file or a related file.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RosterFileError {
     /// An I/O operation failed.
     #[error("cannot {action} {path}")]

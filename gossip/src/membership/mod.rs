@@ -18,7 +18,7 @@ pub(crate) mod witness;
 #[cfg(test)]
 pub(crate) use {roster::statement::sign, swim::incarnation::Incarnation, swim::packet::Packet};
 
-pub use neighbour_view::{NeighbourView, NeighbourView as Circle};
+pub use neighbour_view::NeighbourView;
 
 pub use crate::error::{RosterError, StatementError};
 pub use roster::facts::{Digest, Facts, Outline};

@@ -10,18 +10,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quinn::{RecvStream, SendStream};
-use sustain_proto::internal::InputPart;
 use sustain_proto::wire::{AnyRequest, Call, Lane, Request, Response};
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{InputPart, NodeId, ServiceName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::RequestError;
 use crate::limits;
-use crate::net::Net;
 use crate::net::exchange::Exchange;
-use crate::net::frames;
 use crate::net::quic::STREAM_ABANDONED;
 use crate::net::responder::{read_any, respond};
+use crate::net::{Net, frames};
 
 /// A client's bidirectional byte stream. `shutdown` closes only the sending side. Dropping the stream before that
 /// resets it, so that the other side cannot mistake truncated data for a clean end.

@@ -119,10 +119,6 @@ pub struct OverlayCache {
     entries: Arc<Mutex<Vec<CacheEntry>>>,
 }
 
-// Part of the public API. A panic under the lock leaves the cache valid.
-impl std::panic::UnwindSafe for OverlayCache {}
-impl std::panic::RefUnwindSafe for OverlayCache {}
-
 impl OverlayCache {
     /// The overlay of these members.
     #[must_use]

@@ -23,8 +23,9 @@ use std::sync::Arc;
 use sustain_proto::limits::MESSAGE_PACKS_MAX;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId, VersionedManifest};
-use sustain_store::internal::Capabilities;
-use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader, error_chain};
+use sustain_store::{
+    Capabilities, ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader, error_chain,
+};
 use tokio::task::JoinSet;
 
 use crate::error::GatherError;
@@ -33,9 +34,8 @@ use crate::recovery::gather::{self, Packs};
 use crate::recovery::remote::{Directories, RemoteSnapshot, read_directory};
 use crate::recovery::report::GatherReport;
 use crate::recovery::store_job::blocking;
-use crate::transfer::SharedProgress;
-use crate::transfer::Transfers;
 use crate::transfer::fan_out::{FanOut, Scope, Search};
+use crate::transfer::{SharedProgress, Transfers};
 
 /// A snapshot that is ready for a VM to start from.
 #[derive(Debug)]

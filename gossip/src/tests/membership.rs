@@ -293,7 +293,7 @@ async fn a_public_entry_node_can_neither_move_nor_lead_a_service() {
     use sustain_proto::{Held, Term};
 
     let mut nodes = harness::start(2, &Tuning::default()).await;
-    let restriction = crate::internal::Restriction::of_label("sustain:witness:443").unwrap();
+    let restriction = crate::Restriction::of_label("sustain:witness:443").unwrap();
     let token = nodes[0].cluster.invite_keyless(restriction, DAY).await.unwrap();
     let (socket, mut config) = join_by(&nodes[0], &token, "rented").await.unwrap();
     // The node claims to be an ordinary member.

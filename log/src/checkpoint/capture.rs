@@ -142,7 +142,8 @@ impl Capture {
     }
 
     /// A capture in which no region has changed.
-    pub(crate) fn unchanged(overlay: &Overlay) -> Self {
+    #[must_use]
+    pub fn unchanged(overlay: &Overlay) -> Self {
         let mut capture = Self::default();
         for (name, region) in &overlay.regions {
             capture
@@ -154,7 +155,7 @@ impl Capture {
 
     /// Takes a region's changes from a stream of writes: first the `zeroed` ranges of pages, and then `pages`. Unless
     /// `has_ranges` allows log format 3, each zeroed page counts like a written one.
-    pub(crate) fn add_writes(
+    pub fn add_writes(
         &mut self,
         overlay: &Overlay,
         name: &RegionName,
@@ -210,7 +211,7 @@ impl Capture {
 
     /// Hashes the pages of a captured region that the guest has read, so that their copies in its memory are found.
     /// Pages that cannot be read are left out, which only makes the checkpoint larger.
-    pub(crate) fn add_reads(&mut self, name: &RegionName, source: &dyn RegionSource, ranges: &[Range<u64>]) {
+    pub fn add_reads(&mut self, name: &RegionName, source: &dyn RegionSource, ranges: &[Range<u64>]) {
         let Some(region) = self.regions.get_mut(name) else { return };
         let mut buffer = vec![0; CHUNK_BYTES];
         for range in ranges {

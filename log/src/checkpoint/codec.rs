@@ -48,6 +48,12 @@ pub struct CheckpointKey {
 }
 
 impl CheckpointKey {
+    /// Lets the key seal and open whole chunks. `packs` is the store's key with the same id.
+    #[must_use]
+    pub fn with_pack_key(self, packs: ServiceKey) -> Self {
+        Self { packs: Some(packs), ..self }
+    }
+
     /// Derives it from the secret that the store gives for a key of the service.
     #[must_use]
     pub fn new(id: KeyId, secret: &[u8; 32]) -> Self {
@@ -313,7 +319,8 @@ impl Overlay {
 
     /// The size that a checkpoint would give these pages of a region, which are listed with their offsets. A copy of
     /// an earlier page of that region counts in full.
-    pub(crate) fn encoded_bytes(&self, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
+    #[must_use]
+    pub fn encoded_bytes(&self, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
         let found = self.regions.iter().enumerate().find(|(_, (name, _))| name.as_str() == region);
         let (number, chunks) = found.map(|(number, (_, state))| (number, &state.chunks)).unzip();
         let mut plain = Vec::with_capacity(pages.len() * PAGE_BYTES);
@@ -363,7 +370,10 @@ impl Overlay {
     }
 
     /// Like [`Overlay::commit`], and seals whole chunks of a stream. The flag completes the sealer's open pack.
-    pub(crate) fn commit_sealing(
+    ///
+    /// # Errors
+    /// As for [`Overlay::commit`].
+    pub fn commit_sealing(
         &mut self,
         mut capture: Capture,
         key: &CheckpointKey,

@@ -115,7 +115,7 @@ impl Overlay {
     }
 
     /// Sets whether checkpoints may have log format 2. No capture may be in progress.
-    pub(crate) fn allow_copies(&mut self, is_allowed: bool) {
+    pub fn allow_copies(&mut self, is_allowed: bool) {
         if is_allowed != self.index.is_some() {
             self.index = is_allowed.then(PageIndex::default);
         }
@@ -131,10 +131,17 @@ impl Overlay {
     }
 
     /// The changed chunks that take memory in a replay, which those that a range has covered do not.
-    pub(crate) fn unsaved_chunks(&self) -> usize {
+    #[must_use]
+    pub fn unsaved_chunks(&self) -> usize {
         let streamed: usize = self.regions.values().map(|region| region.streamed.len()).sum();
         streamed
             + self.chunks().filter(|chunk| self.is_unsaved(chunk) && !is_zero_chunk(&chunk.bytes)).count()
+    }
+
+    /// The size of the pages that the last checkpoint has copied, and the weight of the ranges that it has zeroed.
+    #[must_use]
+    pub const fn copied_bytes(&self) -> u64 {
+        self.copied_bytes as u64
     }
 
     pub(super) const fn is_unsaved(&self, chunk: &Chunk) -> bool {
@@ -148,7 +155,8 @@ impl Overlay {
     }
 
     /// Whether a snapshot of an idle guest is due. Its background work keeps changing a few bytes of the same chunks.
-    pub(crate) fn is_large_for_idle_guest(&self) -> bool {
+    #[must_use]
+    pub fn is_large_for_idle_guest(&self) -> bool {
         self.tail_bytes >= TAIL_BYTES_DUE || self.unsaved_chunks() >= IDLE_UNSAVED_CHUNKS_DUE
     }
 
@@ -180,7 +188,7 @@ impl Overlay {
     }
 
     /// Keeps at most this many of the chunks that a stored snapshot has: those that have changed last.
-    pub(crate) fn shrink_cache(&mut self, chunks_max: usize) {
+    pub fn shrink_cache(&mut self, chunks_max: usize) {
         let cached = self.chunks().filter(|chunk| !self.is_unsaved(chunk));
         let mut ages: Vec<u64> = cached.map(|chunk| chunk.changed).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));

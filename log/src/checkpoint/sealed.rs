@@ -8,8 +8,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{KeyId, PackRef, bounded, is_zero};
-use sustain_store::ServiceKey;
-use sustain_store::internal::{PackSealer, SealedChunk};
+use sustain_store::{PackSealer, SealedChunk, ServiceKey};
 
 use super::capture::{CHUNK_PAGES, Capture, CapturedRegion};
 use super::overlay::{CHUNK, Overlay, RegionState};

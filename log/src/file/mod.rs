@@ -13,8 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sustain_proto::PackId;
 use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{Held, PackId};
 use sustain_store::disk::{Disk, DiskFile};
 
 use self::bad_blocks::{is_bad_block, read_around};
@@ -23,10 +23,10 @@ use self::packs::Packs;
 use self::segments::Segments;
 use self::table::TABLE_BYTES;
 use self::v1::Frames;
-use crate::entry::Entry;
+use crate::entry::{Entry, Position};
 use crate::limits::{FILE_SLACK_BYTES, SEGMENT_BYTES};
 use crate::protocol::messages::{Reply, Request};
-use crate::protocol::replica::{Record, Replica, UnsavedTail};
+use crate::protocol::replica::{Approach, Record, Replica, UnsavedTail};
 
 /// How the file relates to the replica in memory.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ fn load_all(entries: &[Entry]) -> io::Result<Vec<Entry>> {
 }
 
 /// Reads the payloads of a replica's tail.
-pub(crate) fn load_tail(tail: Option<UnsavedTail>) -> io::Result<Option<UnsavedTail>> {
+fn load_tail(tail: Option<UnsavedTail>) -> io::Result<Option<UnsavedTail>> {
     let Some(tail) = tail else { return Ok(None) };
     Ok(Some(UnsavedTail { entries: load_all(&tail.entries)?, ..tail }))
 }
@@ -172,8 +172,9 @@ impl LogFile {
         }
     }
 
-    /// The file that has all pieces of a pack. It is synced, and never changes.
-    pub(crate) fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
+    /// The file that has all pieces of a pack. It is synced and never changes, but may be removed.
+    #[must_use]
+    pub fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
         match &self.storage {
             Storage::Segments(segments) => segments.complete_pack(id),
             Storage::Unwritten | Storage::Unread { .. } | Storage::Frames(_) => None,
@@ -193,6 +194,44 @@ impl LogFile {
     #[must_use]
     pub const fn reset(&self) -> Option<&'static str> {
         self.reset
+    }
+
+    /// Finds the shortest replay that yields a snapshot. `held` lists the service's snapshots in this node's store.
+    #[must_use]
+    pub fn approach(&self, snapshot: Held, held: &[SnapshotSummary]) -> Approach {
+        self.replica.approach(snapshot, held)
+    }
+
+    /// The position at which a replica's log ends, unless one of the `held` snapshots is later than all of it.
+    #[must_use]
+    pub fn end(&self, held: &[SnapshotSummary]) -> Option<Position> {
+        self.replica.unreplaced_end(held)
+    }
+
+    /// The checkpoints of a replica that none of the `held` snapshots has.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn unsaved_tail(&mut self, held: &[SnapshotSummary]) -> io::Result<Option<UnsavedTail>> {
+        self.loading(|replica| load_tail(replica.unsaved_tail(held)))
+    }
+
+    /// The [`LogFile::unsaved_tail`] of a replica, if a request of a later primary would replace any of it.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn displaced_tail(
+        &mut self,
+        request: &Request,
+        held: &[SnapshotSummary],
+    ) -> io::Result<Option<UnsavedTail>> {
+        self.recover()?;
+        self.loading(|replica| load_tail(replica.displaced_tail(request, held)))
+    }
+
+    /// Moves a replica's file to log format 3 with its next change. Earlier releases cannot read it afterwards.
+    pub const fn allow_segments(&mut self) {
+        self.has_segments = true;
     }
 
     fn folder(&self) -> &Path {

@@ -27,7 +27,8 @@ struct PackFile {
 }
 
 /// The directory of the files that belong to the log at this path.
-pub(crate) fn folder_of(log: &Path) -> PathBuf {
+#[must_use]
+pub fn packs_folder(log: &Path) -> PathBuf {
     log.with_extension("packs")
 }
 
@@ -47,7 +48,7 @@ fn file_name(name: u128) -> String {
 impl Packs {
     /// Describes the files of the log at this path, of which none is in use yet.
     pub(crate) fn new(disk: Arc<dyn Disk>, log: &Path) -> Self {
-        Self { disk, folder: folder_of(log), has_folder: false, files: BTreeMap::new() }
+        Self { disk, folder: packs_folder(log), has_folder: false, files: BTreeMap::new() }
     }
 
     fn path(&self, name: u128) -> PathBuf {

@@ -2,22 +2,19 @@
 
 use std::io;
 use std::ops::Range;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use sustain_store::disk::DiskFile;
 
 use crate::entry::StoredPayload;
 
-type SharedFile = AssertUnwindSafe<Arc<dyn DiskFile>>;
-
 #[derive(Debug, Default)]
-pub(super) struct Parts(Vec<(SharedFile, Range<u64>)>);
+pub(super) struct Parts(Vec<(Arc<dyn DiskFile>, Range<u64>)>);
 
 impl Parts {
     /// Appends these ranges of a file.
     pub(super) fn add(&mut self, file: &Arc<dyn DiskFile>, ranges: impl IntoIterator<Item = Range<u64>>) {
-        self.0.extend(ranges.into_iter().map(|range| (AssertUnwindSafe(file.clone()), range)));
+        self.0.extend(ranges.into_iter().map(|range| (file.clone(), range)));
     }
 
     pub(super) fn read_all(&self) -> io::Result<Vec<u8>> {

@@ -146,12 +146,14 @@ impl Election {
     }
 
     /// The part of the log that a takeover fetches from another replica than the source in its plan.
-    pub(crate) fn head(&self) -> Option<Head> {
+    #[must_use]
+    pub fn head(&self) -> Option<Head> {
         self.best()?.head
     }
 
     /// The primary that has written the newest state, if only a witness among the replicas knows of that state.
-    pub(crate) fn witnessed_primary(&self) -> Option<NodeId> {
+    #[must_use]
+    pub fn witnessed_primary(&self) -> Option<NodeId> {
         let best = self.best()?;
         best.bookmark().map(|_| best.last.term.node)
     }
@@ -164,7 +166,8 @@ impl Election {
 
     /// The restore point from which a takeover that replays after `from` fetches the log. It is earlier if another
     /// replica has neither reached `from` nor stored its snapshot, so that entries bring that replica up to date.
-    pub(crate) fn fetch_start(&self, from: &Point) -> Point {
+    #[must_use]
+    pub fn fetch_start(&self, from: &Point) -> Point {
         let mut points = self.best().map(|best| best.points).unwrap_or_default();
         points.retain(|point| !point.is_bookmark());
         let others = self.promises.iter().filter(|(node, standing)| {

@@ -10,7 +10,6 @@ use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTE
 
 /// A request to a replica. Each one makes the replica reject all lesser terms from then on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Asks for its [`Standing`], in an election.
     Promise {
@@ -62,7 +61,7 @@ impl Request {
 
     /// Adds the entries of the next request to this one, so that one sync serves both. Returns false, and changes
     /// nothing, unless both are appends of consecutive entries that fit into one record.
-    pub(crate) fn absorb(&mut self, next: &Self) -> bool {
+    pub fn absorb(&mut self, next: &Self) -> bool {
         let Self::Append { term, committed, entries } = self else { return false };
         let Self::Append { term: next_term, committed: next_committed, entries: more } = next else {
             return false;
@@ -108,7 +107,6 @@ impl Standing {
 
 /// A replica's reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// To `Promise` and `Probe`.
     Standing(Box<Standing>),

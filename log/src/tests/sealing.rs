@@ -23,7 +23,7 @@ use crate::checkpoint::overlay::Overlay;
 use crate::checkpoint::sealed::Sealer;
 use crate::entry::{Entry, Point, Voter};
 use crate::file::LogFile;
-use crate::file::packs::folder_of;
+use crate::file::packs::packs_folder;
 use crate::limits::PAGE_BYTES;
 use crate::piece::PackPiece;
 use crate::protocol::leader::Leader;
@@ -196,7 +196,7 @@ impl Pair {
     }
 
     fn pack_count(&self) -> usize {
-        self.disk.list(&folder_of(Path::new(PATH))).unwrap_or_default().len()
+        self.disk.list(&packs_folder(Path::new(PATH))).unwrap_or_default().len()
     }
 
     fn entries(&self) -> Vec<Entry> {

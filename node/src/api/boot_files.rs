@@ -17,7 +17,6 @@ const DIRECTORY: &str = ".boot";
 
 /// How far the creation of a service is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CreateProgress {
     /// The current step, such as `importing debian.qcow2`.
     pub doing: String,

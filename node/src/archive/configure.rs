@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::{
+use sustain_archive::{
     ArchiveError, Archived, Bucket, FOLDER_SILENCE_MAX, Keep, Location, Options, Unrecorded, examine_folder,
 };
 use sustain_store::error_chain;

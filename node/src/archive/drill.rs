@@ -1,13 +1,12 @@
 //! Drills of the archive: downloads the snapshot that `recover` would return, and runs it isolated from clients.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::{ArchiveError, Bucket, Fetch, Options, Series};
+use sustain_archive::{ArchiveError, Bucket, Fetch, Options, Series};
 use sustain_proto::human::Size;
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::{Store, error_chain};

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::{ArchivedService, Now, Options, Record, Uploaded};
+use sustain_archive::{ArchivedService, Now, Options, Record, Uploaded};
 use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
 use sustain_store::Store;
@@ -26,7 +26,7 @@ use self::round::Round;
 use self::settings::{ArchiveSettings, read_json, write_json};
 use crate::blocking::blocking;
 use crate::clock::duration;
-use crate::config::{Bytes, Config, NodeSettings};
+use crate::config::{Bytes, Config};
 use crate::definitions::Definitions;
 use crate::failure::Failure;
 use crate::table::ServiceTable;
@@ -97,7 +97,7 @@ struct Shared {
 
 /// The parts of a node that its archive uses.
 pub(crate) struct ArchiveParts {
-    pub(crate) config: Arc<NodeSettings>,
+    pub(crate) config: Arc<Config>,
     pub(crate) store: Store,
     pub(crate) cluster: Cluster,
     pub(crate) definitions: Definitions,
@@ -108,7 +108,7 @@ pub(crate) struct ArchiveParts {
 
 /// The state that the archive's task shares with the APIs.
 pub(crate) struct Archiver {
-    config: Arc<NodeSettings>,
+    config: Arc<Config>,
     store: Store,
     cluster: Cluster,
     definitions: Definitions,

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sustain_archive::internal::{FOLDER_SILENCE_MAX, examine_folder};
+use sustain_archive::{FOLDER_SILENCE_MAX, examine_folder};
 use tokio_util::sync::CancellationToken;
 
 use crate::exit;

@@ -1,6 +1,6 @@
 //! Replaces a damaged pack of this node's store with the archive's copy.
 
-use sustain_archive::internal::{Bucket, Options, Series, fetch_pack};
+use sustain_archive::{Bucket, Options, Series, fetch_pack};
 use sustain_proto::{PackId, ServiceName};
 
 use super::round::series_of;

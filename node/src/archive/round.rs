@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use sustain_archive::internal::{
+use sustain_archive::{
     ArchiveError, Bucket, Histories, LEASE, Lead, Members, Namesake, Now, Options, Record, SeriesName,
     Standing, Survey, Unpruned, Upload, Uploaded, all_series, mark_deleted, read_condition, read_histories,
 };

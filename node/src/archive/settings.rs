@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::{Keep, Location, Schedule, Unrecorded};
+use sustain_archive::{Keep, Location, Schedule, Unrecorded};
 use sustain_gossip::replace_file;
 
 use crate::config::{Config, Duration};

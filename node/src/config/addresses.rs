@@ -10,7 +10,7 @@ use sustain_proto::limits::{NODE_ADDRESSES_MAX, NODE_HOST_NAMES_MAX};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Error, ValueDeserializer};
 
-use super::NodeSettings;
+use super::Config;
 
 /// Replaces each host name in `nodes` by its placeholder. Returns the name of each entry, if it has one.
 pub(super) fn replace_host_names(root: &mut DeTable<'_>) -> Result<Vec<Option<Address>>, Error> {
@@ -34,26 +34,26 @@ pub(super) fn replace_host_names(root: &mut DeTable<'_>) -> Result<Vec<Option<Ad
     nodes.iter_mut().map(replace).collect()
 }
 
-impl NodeSettings {
+impl Config {
     /// How the node finds its peers and is found.
     pub(crate) fn paths(&self) -> PathConfig {
         let mut paths = PathConfig::default();
         (paths.addresses, paths.host_names) = (self.own_addresses(), self.host_names.clone());
-        paths.relay = self.options.relay.unwrap_or(paths.relay);
+        paths.relay = self.relay.unwrap_or(paths.relay);
         paths.discovery = vec!["/proc/self/exe".into(), "discover".into()];
         paths
     }
 
     /// The addresses at which the operator says that this node is reached.
     fn own_addresses(&self) -> Vec<Address> {
-        let own = self.own().filter(|_| !self.options.behind_nat);
+        let own = self.own().filter(|_| !self.behind_nat);
         let own = own.map(|own| self.host_names.get(&own.id).cloned().unwrap_or(own.address.into()));
-        let further = self.options.addresses.iter().filter(|address| Some(*address) != own.as_ref());
+        let further = self.addresses.iter().filter(|address| Some(*address) != own.as_ref());
         own.iter().chain(further).cloned().collect()
     }
 }
 
-pub(super) fn check(config: &NodeSettings) -> Result<(), String> {
+pub(super) fn check(config: &Config) -> Result<(), String> {
     let addresses = config.own_addresses();
     let names = addresses.iter().filter(|address| address.ip().is_none()).count();
     if addresses.len() > NODE_ADDRESSES_MAX || names > NODE_HOST_NAMES_MAX {
@@ -68,15 +68,15 @@ pub(super) fn check(config: &NodeSettings) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::parse_settings;
 
-    fn parse(keys: &str, address: &str) -> Result<NodeSettings, String> {
+    fn parse(keys: &str, address: &str) -> Result<Config, String> {
         let text = format!(
             "cluster = 'c'\nname = 'a'\nkey-file = 'k'\nstore = 's'\nadmin-socket = 'a'\nrun = 'r'\n{keys}\n\
              [[nodes]]\nname = 'a'\nid = '{}'\naddress = '{address}'\npriority = 1\n",
             "1".repeat(64)
         );
-        parse_settings(&text, "/config.toml".as_ref()).map_err(|error| sustain_store::error_chain(&error))
+        crate::config::parse(&text, "/config.toml".as_ref())
+            .map_err(|error| sustain_store::error_chain(&error))
     }
 
     #[test]

@@ -8,12 +8,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
-use super::{NodeSettings, ServiceSettings, ServiceSpec, overlap};
+use super::{Config, ServiceSettings, ServiceSpec, overlap};
 
 /// The source address with which a client's connections arrive in the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ClientAddresses {
     /// All clients appear to be the guest's router, 10.0.2.2.
     #[default]
@@ -51,7 +50,6 @@ impl fmt::Display for ClientAddresses {
 /// A UDP port of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct UdpForward {
     /// The UDP address on which this node receives datagrams. It differs between nodes.
     pub listen: SocketAddr,
@@ -84,7 +82,7 @@ impl ServiceSettings {
 
 impl ServiceSpec {
     /// The settings on a public entry node, with only the forwards that it may open. None if there is no such one.
-    pub(crate) fn on_public_entry(&self, node: &NodeSettings) -> Option<ServiceSettings> {
+    pub(crate) fn on_public_entry(&self, node: &Config) -> Option<ServiceSettings> {
         if !self.resolve().is_public() {
             return None;
         }
@@ -94,8 +92,7 @@ impl ServiceSpec {
         spec.service.forwards.retain(|forward| !is_local(forward.listen));
         spec.options.udp_forwards.retain(|forward| !is_local(forward.listen));
 
-        let is_listed =
-            |listen: SocketAddr| node.options.public_entry.iter().any(|port| port.get() == listen.port());
+        let is_listed = |listen: SocketAddr| node.public_entry.iter().any(|port| port.get() == listen.port());
         let mut settings = spec.shown_on(node);
         settings.config.forwards.retain(|forward| is_listed(forward.listen));
         settings.options.udp_forwards.retain(|forward| is_listed(forward.listen));
@@ -132,7 +129,7 @@ pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     Ok(())
 }
 
-impl NodeSettings {
+impl Config {
     /// What the node itself uses a UDP address for, if anything.
     pub(crate) fn own_use_of_udp(&self, listen: SocketAddr) -> Option<&'static str> {
         let own = [
@@ -144,7 +141,7 @@ impl NodeSettings {
 }
 
 /// Checks that each UDP forward in a node's file has its address to itself.
-pub(super) fn check_node(node: &NodeSettings) -> Result<(), String> {
+pub(super) fn check_node(node: &Config) -> Result<(), String> {
     let services = node.file_services();
     for (position, service) in services.iter().enumerate() {
         for UdpForward { listen, .. } in service.udp_forwards() {
@@ -163,8 +160,8 @@ pub(super) fn check_node(node: &NodeSettings) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::edit::add_settings;
-    use crate::config::parse_settings;
+    use crate::config::add_service;
+    use crate::config::parse;
 
     const VM: &str = "vm = { memory = '1GiB', disk = 'd' }";
     const HIDDEN: &str = "client-addresses = 'hidden'\n";
@@ -180,7 +177,7 @@ mod tests {
     }
 
     fn last_service(text: &str) -> Result<ServiceSettings, String> {
-        let node = parse_settings(text, "/c".as_ref()).map_err(|error| sustain_store::error_chain(&error))?;
+        let node = parse(text, "/c".as_ref()).map_err(|error| sustain_store::error_chain(&error))?;
         Ok(node.file_services().pop().unwrap())
     }
 
@@ -217,7 +214,7 @@ mod tests {
             service.has_real_addresses() && service.uses_proxy_protocol(service.udp_forwards()[0].guest_port)
         );
         assert_eq!(service.max_connections(), 7);
-        let text = add_settings(&node(), "/c".as_ref(), &service).unwrap();
+        let (text, _) = add_service(&node(), "/c".as_ref(), &service.with_named_defaults(), &[]).unwrap();
         assert!(text.contains("[[services.udp-forwards]]"), "{text}");
         assert_eq!(last_service(&text), Ok(service));
     }

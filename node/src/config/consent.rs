@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeSettings, ServiceConfig, ServiceSettings};
+use super::{Config, ServiceConfig, ServiceSettings};
 
 /// Replaces a directory of programs that the node does not allow, so that not even a drill can run them.
 const NO_PROGRAMS: &str = "/dev/null";
@@ -13,7 +13,6 @@ const NO_PROGRAMS: &str = "/dev/null";
 /// An entry of `allow`. Services in the node's own file need none, because its operator wrote them there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Consent {
     /// Running the service's hook.
     Hooks,
@@ -64,8 +63,8 @@ impl Consent {
 
 impl ServiceSettings {
     /// Removes what the node does not allow from the settings, and returns the reason that the node cannot take over.
-    pub(crate) fn withhold(&mut self, node: &NodeSettings) -> Option<String> {
-        let missing = Consent::missing(self, &node.options.allow)?;
+    pub(crate) fn withhold(&mut self, node: &Config) -> Option<String> {
+        let missing = Consent::missing(self, &node.allow)?;
         let service = &mut self.config;
         if missing.contains(Consent::CommandDriver) {
             if let Some(command) = &mut service.command {

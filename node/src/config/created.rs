@@ -7,19 +7,17 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT};
 
-use super::compat::machine_of;
 use super::defaults::{KEEP_DAILY, KEEP_HOURLY};
-use super::extension;
 use super::load::check_service;
 use super::{
-    DurabilityMode, NodeSettings, ResolvedService, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
+    Config, DurabilityMode, ResolvedService, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
+    extension,
 };
 use crate::limits;
 
 /// A file that only the first boot of a created service reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum BootFile {
     /// The kernel.
     Kernel,
@@ -53,7 +51,6 @@ impl BootFile {
 /// for each node's `service-address`. The path of a boot file only records that the service was created with one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ServiceSpec {
     /// See [`ServiceSettings::adapts_tolerance`].
     pub adapts_tolerance: bool,
@@ -140,7 +137,7 @@ impl ServiceSpec {
             return Err("a created service has no secret file: its key is part of its definition".to_owned());
         }
         if service.vm.is_some() {
-            machine_of(&settings).validate().map_err(|error| error.to_string())?;
+            settings.machine().validate().map_err(|error| error.to_string())?;
         } else if self.hardware != VmOptions::default() {
             return Err("a service of the command driver has no virtual hardware".to_owned());
         }
@@ -189,7 +186,7 @@ impl ServiceSpec {
     }
 
     /// The settings on one node, which has or had the service's boot files in `boot_directory`.
-    pub(crate) fn on(&self, node: &NodeSettings, boot_directory: &Path) -> ServiceSettings {
+    pub(crate) fn on(&self, node: &Config, boot_directory: &Path) -> ServiceSettings {
         let mut spec = self.clone();
         for (file, path) in spec.boot_files() {
             *path = boot_directory.join(file.as_str());
@@ -198,7 +195,7 @@ impl ServiceSpec {
     }
 
     /// The same with the recorded names of the boot files, which are text, unlike a node's paths.
-    pub(crate) fn shown_on(&self, node: &NodeSettings) -> ServiceSettings {
+    pub(crate) fn shown_on(&self, node: &Config) -> ServiceSettings {
         let (mut spec, offset) = (self.clone(), port_offset(node));
         let tcp = spec.service.forwards.iter_mut().map(|forward| &mut forward.listen);
         for listen in tcp.chain(spec.options.udp_forwards.iter_mut().map(|forward| &mut forward.listen)) {
@@ -209,8 +206,7 @@ impl ServiceSpec {
         }
         let shared = super::hostnames::shared_ports(&self.settings());
         spec.options.shared_ports = shared.iter().map(|port| port.saturating_add(offset)).collect();
-        let lan_interface =
-            if spec.options.lan_mac.is_some() { node.options.lan_interface.clone() } else { None };
+        let lan_interface = if spec.options.lan_mac.is_some() { node.lan_interface.clone() } else { None };
         ServiceSettings { reach: node.reach(), lan_interface, ..spec.settings() }
     }
 
@@ -241,10 +237,10 @@ pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
 
 /// Nodes that share an IP address use consecutive ports, in the order of their cluster ports, unless they set their
 /// own `service-address`. The configuration decides, so that a change of members moves no port.
-fn port_offset(node: &NodeSettings) -> u16 {
-    let Some(own) = node.own().filter(|_| node.options.service_address.is_none()) else { return 0 };
+fn port_offset(node: &Config) -> u16 {
+    let Some(own) = node.own().filter(|_| node.service_address.is_none()) else { return 0 };
     // Nodes behind one router share its address, but not their ports.
-    if node.options.behind_nat || node.listen.is_some_and(|listen| listen.port() != own.address.port()) {
+    if node.behind_nat || node.listen.is_some_and(|listen| listen.port() != own.address.port()) {
         return 0;
     }
     let is_before =
@@ -259,7 +255,7 @@ mod tests {
     use sustain_vmdriver::Reach;
 
     use super::*;
-    use crate::config::{Bytes, ServiceType, UdpForward, parse_settings};
+    use crate::config::{Bytes, ServiceType, UdpForward, parse};
 
     fn spec() -> ServiceSpec {
         let service = "name = 'web'\nfirst-server = 'a'\n\
@@ -272,7 +268,7 @@ mod tests {
     }
 
     /// The settings of the node `b`, in a cluster with these addresses.
-    fn node([a, b]: [&str; 2], keys: &str) -> NodeSettings {
+    fn node([a, b]: [&str; 2], keys: &str) -> Config {
         let entry = |name: &str, digit: &str, address: &str| {
             format!(
                 "[[nodes]]\nname = '{name}'\nid = '{}'\naddress = '{address}'\npriority = 1\n",
@@ -281,7 +277,7 @@ mod tests {
         };
         let head = "cluster = 'c'\nname = 'b'\nkey-file = 'k'\nstore = 's'\nadmin-socket = 'a'\nrun = 'r'";
         let text = format!("{head}\n{keys}\n{}{}", entry("a", "1", a), entry("b", "2", b));
-        parse_settings(&text, Path::new("/etc/config.toml")).unwrap()
+        parse(&text, Path::new("/etc/config.toml")).unwrap()
     }
 
     #[test]
@@ -289,12 +285,10 @@ mod tests {
         let spec = ServiceSpec::parse(&spec().to_text().unwrap()).unwrap();
         assert_eq!(spec, self::spec());
         let settings = spec.on(&node(["192.0.2.1:7411", "192.0.2.2:7411"], ""), Path::new("/boot-files"));
-        let machine = machine_of(&settings);
-        assert!(machine.self_contained && machine.vm.cpu == "x86-64-v2");
-        assert!(
-            !machine.vm.kernel_args.contains("mitigations") && !machine.vm.kernel_args.contains("nokaslr")
-        );
-        assert_eq!(machine.vm.kernel.as_deref(), Some(Path::new("/boot-files/kernel")));
+        let machine = settings.machine();
+        assert!(machine.self_contained && machine.cpu == "x86-64-v2");
+        assert!(!machine.kernel_args.contains("mitigations") && !machine.kernel_args.contains("nokaslr"));
+        assert_eq!(machine.kernel.as_deref(), Some(Path::new("/boot-files/kernel")));
         assert_eq!((settings.keep_hourly, settings.keep_daily), (24, 7));
         assert!(!settings.minority_takeover());
         assert!(settings.site_durability() && !ServiceSettings::from(settings.config).site_durability());
@@ -332,8 +326,8 @@ mod tests {
         {
             let node = node(["192.0.2.1:7411", "192.0.2.2:7411"], &format!("allow = ['outbound', {allow}]"));
             let settings = spec().on(&node, Path::new("/"));
-            assert_eq!(machine_of(&settings).reach, Reach { host, lan });
-            assert_eq!(machine_of(&settings.config.into()).reach, Reach::ALL);
+            assert_eq!(settings.machine().reach, Reach { host, lan });
+            assert_eq!(ServiceSettings::from(settings.config).machine().reach, Reach::ALL);
         }
     }
 

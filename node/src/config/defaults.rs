@@ -12,7 +12,7 @@ use sustain_proto::ServiceName;
 use sustain_proto::limits::HELD_MAX;
 use sustain_vmdriver::{CPU_PORTABLE, Reach};
 
-use super::{ClientAddresses, DurabilityMode, NodeSettings, ServiceSettings};
+use super::{ClientAddresses, Config, DurabilityMode, ServiceSettings};
 
 /// The hourly snapshots that a service keeps by default: one day.
 pub(super) const KEEP_HOURLY: u32 = 24;
@@ -55,7 +55,7 @@ pub(crate) fn read_record(store: &Path) -> io::Result<Option<Record>> {
     }
 }
 
-impl NodeSettings {
+impl Config {
     /// Applies the record. If only an earlier release has used the store, that is assumed to have run every service.
     pub(super) fn recall_defaults(&mut self) {
         self.recorded_defaults = match read_record(&self.store) {
@@ -185,8 +185,7 @@ impl ServiceSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::compat::machine_of;
-    use crate::config::{ServiceSpec, parse_settings};
+    use crate::config::{ServiceSpec, parse};
 
     const VM: &str = "vm = { memory = '1GiB', disk = 'd', outbound = true }";
     const FORWARD: &str = "forwards = [{ listen = '0.0.0.0:25', guest-port = 25 }]";
@@ -198,12 +197,12 @@ mod tests {
              [[services]]\nname = 's'\nfirst-server = 'a'\n{FORWARD}\n{keys}",
             "1".repeat(64)
         );
-        parse_settings(&text, "/c".as_ref()).unwrap().file_services().remove(0)
+        parse(&text, "/c".as_ref()).unwrap().file_services().remove(0)
     }
 
     #[test]
     fn a_guest_reaches_its_host_and_the_lan_only_where_its_node_allows_that() {
-        let reach = |node_keys, keys: &str| machine_of(&in_file(node_keys, keys)).reach;
+        let reach = |node_keys, keys: &str| in_file(node_keys, keys).machine().reach;
         assert_eq!(reach("", VM), Reach { host: false, lan: false });
         assert_eq!(reach("allow = ['outbound-lan']", VM), Reach { host: false, lan: true });
         assert_eq!(reach("", &format!("defaults = '0.4'\n{VM}")), Reach::ALL);

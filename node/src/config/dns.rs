@@ -21,17 +21,13 @@ pub struct DnsConfig {
     pub listen: SocketAddr,
     /// The zone, which contains a name for each service and node.
     pub zone: String,
-}
-
-/// The keys of `dns` that [`DnsConfig`] lacks.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct DnsRecords {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) mx: Vec<MxRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) txt: Vec<TxtRecord>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MxRecord {
     /// Relative to the zone; `@` is the zone itself.
@@ -41,16 +37,12 @@ pub(crate) struct MxRecord {
     pub(crate) host: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxtRecord {
     /// As [`MxRecord::name`].
     pub(crate) name: String,
     pub(crate) text: String,
-}
-
-impl DnsRecords {
-    pub(super) const KEYS: &[&str] = &["mx", "txt"];
 }
 
 fn is_name(text: &str) -> bool {
@@ -76,18 +68,18 @@ impl DnsConfig {
     }
 
     /// Checks the zone and its records.
-    pub(super) fn check(&self, records: &DnsRecords) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let zone = self.within("@").to_ascii_lowercase();
         if !is_name(&zone) {
             return Err(format!("`dns`: zone `{}` is not a domain name", self.zone));
         }
-        for MxRecord { host, .. } in &records.mx {
+        for MxRecord { host, .. } in &self.mx {
             if (host != "." && !is_name(&self.host(host))) || host.parse::<std::net::IpAddr>().is_ok() {
                 return Err(format!("`dns.mx`: host `{host}` is not a host name"));
             }
         }
-        let mx = records.mx.iter().map(|mx| (&mx.name, self.host(&mx.host).len()));
-        let all: Vec<_> = mx.chain(records.txt.iter().map(|txt| (&txt.name, txt.text.len()))).collect();
+        let mx = self.mx.iter().map(|mx| (&mx.name, self.host(&mx.host).len()));
+        let all: Vec<_> = mx.chain(self.txt.iter().map(|txt| (&txt.name, txt.text.len()))).collect();
         if all.len() > DNS_RECORDS_MAX {
             return Err(format!("`dns` has {} records; at most {DNS_RECORDS_MAX} are allowed", all.len()));
         }

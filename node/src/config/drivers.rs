@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::Manifest;
-use sustain_vmdriver::internal::plain_machine;
 use sustain_vmdriver::{
     CommandDriver, CommandSettings, DiskSpec, MachineSpec, PortForward, VmDriver, limits,
 };
@@ -27,20 +26,20 @@ pub fn driver_of(service: &ServiceConfig, vms: &Arc<dyn VmDriver>) -> Arc<dyn Vm
 
 /// The VM that the keys of [`ServiceConfig`] describe.
 pub(super) fn basic_machine_of(service: &ServiceConfig) -> MachineSpec {
-    let mut spec = plain_machine(service.name.clone());
+    let mut spec = MachineSpec::new(service.name.clone());
     if let Some(vm) = &service.vm {
-        spec.vm.kernel = vm.kernel.clone();
-        spec.vm.disk = vm.disk.clone().map(|image| DiskSpec { image });
-        spec.vm.memory_bytes = vm.memory.get();
-        spec.vm.cpus = vm.cpus;
-        spec.vm.initramfs = vm.initramfs.clone();
-        spec.vm.accel = vm.accel;
-        spec.vm.outbound = vm.outbound;
+        spec.kernel = vm.kernel.clone();
+        spec.disk = vm.disk.clone().map(|image| DiskSpec { image });
+        spec.memory_bytes = vm.memory.get();
+        spec.cpus = vm.cpus;
+        spec.initramfs = vm.initramfs.clone();
+        spec.accel = vm.accel;
+        spec.outbound = vm.outbound;
         if let Some(arguments) = &vm.kernel_args {
-            spec.vm.kernel_args = arguments.clone();
+            spec.kernel_args = arguments.clone();
         }
     }
-    spec.vm.forwards = distinct_guest_ports(service).into_iter().map(loopback_forward).collect();
+    spec.forwards = distinct_guest_ports(service).into_iter().map(loopback_forward).collect();
     spec
 }
 
@@ -56,8 +55,8 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
         machine.report_port = Some(super::compose::STATUS_PORT.get());
     }
     for port in machine.report_port.into_iter().chain(service.probe_port().map(u16::from)) {
-        if machine.vm.forwards.iter().all(|forward| forward.guest_port != port) {
-            machine.vm.forwards.push(loopback_forward(port));
+        if machine.forwards.iter().all(|forward| forward.guest_port != port) {
+            machine.forwards.push(loopback_forward(port));
         }
     }
     machine.firmware = service.firmware.unwrap_or_default();
@@ -73,10 +72,10 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
         machine.reach = service.reach;
     }
     if let Some(cpu) = &service.cpu {
-        machine.vm.cpu.clone_from(cpu);
+        machine.cpu.clone_from(cpu);
     }
     if let Some(name) = &service.machine {
-        machine.vm.machine.clone_from(name);
+        machine.machine.clone_from(name);
     }
     machine
 }

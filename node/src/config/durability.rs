@@ -10,7 +10,6 @@ use super::{Duration, ServiceConfig};
 /// Whether a service's output waits until the state that produced it is replicated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum DurabilityMode {
     /// Output leaves at once. A failure loses the work since the last replicated snapshot.
     #[default]

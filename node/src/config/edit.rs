@@ -10,15 +10,12 @@ use sustain_proto::ServiceName;
 use toml_edit::ser::to_document;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
-use super::compat::ServiceSettings;
 use super::consent::Consent;
-use super::load::{ConfigError, parse, parse_settings};
-use super::service::ServiceConfig;
-use super::table::ServiceOptions;
+use super::load::{ConfigError, parse};
+use super::settings::ServiceSettings;
 
 /// An error from editing a configuration. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum EditError {
     /// The configuration was invalid before the edit.
     #[error("cannot edit {path} because it is invalid")]
@@ -68,33 +65,12 @@ pub enum EditError {
     },
 }
 
-/// Appends a service to a configuration's text.
-///
-/// # Errors
-/// If a service with that name exists, or the result would be invalid.
-pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<String, EditError> {
-    add_service_with(text, path, service, &ServiceOptions::default())
-}
-
-/// Like [`add_service`], with the keys that [`ServiceConfig`] lacks.
-///
-/// # Errors
-/// As [`add_service`].
-pub fn add_service_with(
-    text: &str,
-    path: &Path,
-    service: &ServiceConfig,
-    options: &ServiceOptions,
-) -> Result<String, EditError> {
-    append(text, path, &ServiceSettings { options: options.clone(), ..service.clone().into() }, &[])
-}
-
 /// Appends a service to a configuration's text, without the `omitted` keys, which so get their defaults. Returns the
 /// new text, and the settings that the node will have for the service.
 ///
 /// # Errors
-/// As [`add_service`].
-pub fn add_new_service(
+/// If a service with that name exists, or the result would be invalid.
+pub fn add_service(
     text: &str,
     path: &Path,
     service: &ServiceSettings,
@@ -102,23 +78,13 @@ pub fn add_new_service(
 ) -> Result<(String, ServiceSettings), EditError> {
     let added = append(text, path, service, omitted)?;
     let invalid = |source| EditError::After { source: Box::new(source) };
-    let mut before = parse_settings(text, path).map_err(invalid)?;
+    let mut before = parse(text, path).map_err(invalid)?;
     before.recall_defaults();
-    let mut after = parse_settings(&added, path).map_err(invalid)?;
+    let mut after = parse(&added, path).map_err(invalid)?;
     after.recorded_defaults = before.recorded_defaults;
     let absent = || EditError::Absent { path: path.to_owned(), service: service.name.clone() };
     let settings = after.file_services().pop().ok_or_else(absent)?;
     Ok((added, settings))
-}
-
-/// Appends a service that another node runs to a configuration's text, with all of its keys and the same defaults.
-///
-/// # Errors
-/// As [`add_service`].
-pub fn add_settings(text: &str, path: &Path, service: &ServiceSettings) -> Result<String, EditError> {
-    let mut service = service.clone();
-    service.options.defaults = Some(service.resolve().defaults);
-    append(text, path, &service, &[])
 }
 
 fn append(text: &str, path: &Path, service: &ServiceSettings, omitted: &[&str]) -> Result<String, EditError> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use sustain_proto::internal::{Capability, CapabilitySet};
-use sustain_vmdriver::internal::CommonCpu;
+use sustain_proto::{Capability, CapabilitySet};
+use sustain_vmdriver::CommonCpu;
 
 use super::{ServiceConfig, ServiceSpec};
 use crate::exit;
@@ -86,8 +86,7 @@ mod tests {
     fn the_driver_gets_each_guest_port_once() {
         let spec = spec([80, 22, 80]);
         spec.check().unwrap();
-        let ports: Vec<u16> =
-            machine_of(&spec.resolve()).vm.forwards.iter().map(|it| it.guest_port).collect();
+        let ports: Vec<u16> = machine_of(&spec.resolve()).forwards.iter().map(|it| it.guest_port).collect();
         assert_eq!(ports, [80, 22]);
     }
 

@@ -159,7 +159,7 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
-    use crate::config::{ServiceSpec, parse_settings};
+    use crate::config::{ServiceSpec, parse};
 
     fn spec(host_ports: &[u16], options: &str) -> Result<ServiceSpec, String> {
         let forward = |port| format!("{{ listen = '0.0.0.0:{port}', guest-port = {port} }},");
@@ -222,7 +222,7 @@ mod tests {
                 "[[nodes]]\nname = 'n{digit}'\nid = '{id}'\naddress = '127.0.0.1:741{digit}'\npriority = 1\n"
             );
         }
-        let node = parse_settings(&text, "/c".as_ref()).unwrap();
+        let node = parse(&text, "/c".as_ref()).unwrap();
         let spec = spec(&[79, 443], "hostnames = ['a']").unwrap();
         assert_eq!(shared(&spec.shown_on(&node).resolve()), [444]);
     }
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn hostnames_need_their_capability() {
-        use sustain_proto::internal::{Capability, CapabilitySet};
+        use sustain_proto::{Capability, CapabilitySet};
         let spec = spec(&[80], "hostnames = ['a']").unwrap();
         assert!(spec.check_readable(CapabilitySet::default()).is_err());
         assert!(spec.check_readable([Capability::Hostnames].into_iter().collect()).is_ok());

@@ -22,7 +22,6 @@ pub enum ServiceType {
 
 /// An error from parsing a service type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum TypeError {
     /// The service needs both all of its data and prompt responses, which is impossible during a partition.
     #[error(

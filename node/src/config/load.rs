@@ -9,10 +9,11 @@ use sustain_proto::limits::HELD_MAX;
 use sustain_store::Retention;
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
+use super::DnsConfig;
 use crate::limits::{IDLE_INTERVAL_MS, REBASE_POSTPONED_MAX};
 
-use super::settings::ServiceKeys;
-use super::{Config, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig};
+use super::node::ServiceKeys;
+use super::{Config, DriverKind, NodeConfig, ServiceSettings, VmConfig};
 
 /// Maximum size of a configuration file. A thousand nodes need a fifth of it.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
@@ -22,7 +23,6 @@ const INTERVAL_MS_MIN: u64 = 100;
 
 /// An error from loading a configuration.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration {path}")]
@@ -55,14 +55,6 @@ pub enum ConfigError {
 /// # Errors
 /// If the file is unreadable, has unknown keys or wrong types, or is inconsistent.
 pub fn load(path: &Path) -> Result<Config, ConfigError> {
-    load_settings(path).map(|settings| settings.config)
-}
-
-/// Like [`load`], but returns all keys of the file.
-///
-/// # Errors
-/// As [`load`].
-pub fn load_settings(path: &Path) -> Result<NodeSettings, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(failed)?.len();
     if bytes > CONFIG_BYTES_MAX {
@@ -72,7 +64,7 @@ pub fn load_settings(path: &Path) -> Result<NodeSettings, ConfigError> {
     let text = decode_text(&fs::read(path).map_err(failed)?)
         .map_err(|error| failed(io::Error::new(io::ErrorKind::InvalidData, error)))?;
     let path = std::path::absolute(path).map_err(failed)?;
-    let mut settings = parse_settings(&text, &path)?;
+    let mut settings = parse(&text, &path)?;
     settings.recall_defaults();
     Ok(settings)
 }
@@ -82,21 +74,12 @@ pub fn load_settings(path: &Path) -> Result<NodeSettings, ConfigError> {
 /// # Errors
 /// As [`load`].
 pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
-    parse_settings(text, path).map(|settings| settings.config)
-}
-
-/// Like [`parse`], but returns all keys of the file.
-///
-/// # Errors
-/// As [`load`].
-pub fn parse_settings(text: &str, path: &Path) -> Result<NodeSettings, ConfigError> {
-    let mut settings = super::read::node(text)
+    let mut config = super::read::node(text)
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
-    check(&settings).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
+    check(&config).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
     let directory = path.parent().unwrap_or(Path::new("."));
-    let NodeSettings { config, options, service_keys, .. } = &mut settings;
-    resolve_program(&mut options.notify, directory);
-    for ServiceKeys { hardware: vm, .. } in service_keys.values_mut() {
+    resolve_program(&mut config.notify, directory);
+    for ServiceKeys { hardware: vm, .. } in config.service_keys.values_mut() {
         for file in [&mut vm.cloud_init_seed, &mut vm.iso].into_iter().flatten() {
             *file = directory.join(&*file);
         }
@@ -114,7 +97,7 @@ pub fn parse_settings(text: &str, path: &Path) -> Result<NodeSettings, ConfigErr
             *file = directory.join(&*file);
         }
     }
-    Ok(settings)
+    Ok(config)
 }
 
 /// Makes a command's program absolute. A bare name is resolved through `PATH` instead.
@@ -124,7 +107,7 @@ fn resolve_program(command: &mut [String], directory: &Path) {
     }
 }
 
-fn check(config: &NodeSettings) -> Result<(), String> {
+fn check(config: &Config) -> Result<(), String> {
     if config.own().is_none() {
         return Err(format!("`name` is `{}`, but no entry of `nodes` has that name", config.name));
     }
@@ -149,15 +132,15 @@ fn check(config: &NodeSettings) -> Result<(), String> {
                 .to_owned(),
         );
     }
-    if config.secret_file.is_some() && !config.options.public_entry.is_empty() {
+    if config.secret_file.is_some() && !config.public_entry.is_empty() {
         return Err(
             "`public-entry` is for a witness or a storage-only node; a node with a `secret-file` opens \
                     all ports of its services"
                 .to_owned(),
         );
     }
-    if let Some(granted) = config.own().and_then(|own| sustain_gossip::internal::entry_ports(&own.domain)) {
-        if let Some(port) = config.options.public_entry.difference(&granted).next() {
+    if let Some(granted) = config.own().and_then(|own| sustain_gossip::entry_ports(&own.domain)) {
+        if let Some(port) = config.public_entry.difference(&granted).next() {
             return Err(format!(
                 "`public-entry` has port {port}, which the other nodes refuse; to add it, remove this node and invite \
                  it again"
@@ -167,8 +150,8 @@ fn check(config: &NodeSettings) -> Result<(), String> {
     super::addresses::check(config)?;
     config.overlay.check()?;
     config.share.check()?;
-    config.dns.as_ref().map_or(Ok(()), |dns| dns.check(&config.dns_records))?;
-    if config.options.notify.first().is_some_and(String::is_empty) {
+    config.dns.as_ref().map_or(Ok(()), DnsConfig::check)?;
+    if config.notify.first().is_some_and(String::is_empty) {
         return Err("`notify`: the program's name is empty".to_owned());
     }
     for service in &config.file_services() {

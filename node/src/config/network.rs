@@ -1,7 +1,7 @@
 //! The network of a service: how its clients reach it, and what it can reach.
 
 use sustain_proto::StoreFormat;
-use sustain_store::internal::Capabilities;
+use sustain_store::Capabilities;
 use sustain_vmdriver::MacAddress;
 
 use super::ResolvedService;

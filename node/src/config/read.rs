@@ -1,44 +1,32 @@
-//! Deserializes a configuration's text. Each table's keys are divided between a released type and the type with its
-//! newer keys; both keep their positions in the text, so that errors show the line.
+//! Deserializes a configuration's text. A service's keys are divided among the three tables that a definition stores.
+//! They keep their positions in the text, so that errors show the line.
 
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, Error};
 
-use super::defaults::{Omitted, Record};
-use super::settings::ServiceKeys;
-use super::{Config, DnsRecords, NodeOptions, NodeSettings, Section, VmOptions};
+use super::defaults::Omitted;
+use super::node::ServiceKeys;
+use super::{Config, Section, VmOptions};
 
 /// Deserializes a node's file, without validating it.
-pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
+pub(super) fn node(text: &str) -> Result<Config, Error> {
     let read = || {
         let mut root = DeTable::parse(text)?;
-        let options = take(root.get_mut(), NodeOptions::KEYS)?;
-        let mut newer = Vec::new();
+        let mut keys = Vec::new();
         if let Some(DeValue::Array(services)) = root.get_mut().get_mut("services").map(Spanned::get_mut) {
             for service in services.iter_mut() {
                 if let DeValue::Table(service) = service.get_mut() {
-                    newer.push(take_from_service(service)?);
+                    keys.push(take_from_service(service)?);
                 }
             }
         }
-        let dns_records = match root.get_mut().get_mut("dns").map(Spanned::get_mut) {
-            Some(DeValue::Table(dns)) => take(dns, DnsRecords::KEYS)?,
-            _ => DnsRecords::default(),
-        };
         let names = super::addresses::replace_host_names(root.get_mut())?;
         let config = Config::deserialize(Deserializer::from(root))?;
-        let service_keys = config.services.iter().map(|service| service.name.clone()).zip(newer).collect();
+        let service_keys = config.services.iter().map(|service| service.name.clone()).zip(keys).collect();
         let host_names =
             config.nodes.iter().zip(names).filter_map(|(node, name)| Some((node.id, name?))).collect();
-        Ok(NodeSettings {
-            config,
-            options,
-            service_keys,
-            recorded_defaults: Record::new(),
-            host_names,
-            dns_records,
-        })
+        Ok(Config { service_keys, host_names, ..config })
     };
     read().map_err(|mut error: Error| {
         error.set_input(Some(text));

@@ -14,7 +14,6 @@ use super::{Config, ServiceConfig};
 
 /// An error from generating, saving or loading secrets.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SecretError {
     /// The system's random source failed.
     #[error("cannot generate a secret")]

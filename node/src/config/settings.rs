@@ -1,158 +1,183 @@
-//! The complete settings of a node. [`Config`] has public fields, so it cannot gain any. [`NodeSettings`] wraps it,
-//! dereferences to it, and adds the newer keys.
+//! A service's settings as they were given, which files and the admin API carry. The accessors apply the defaults.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::address::Address;
-use sustain_proto::{NodeId, ServiceName};
-use sustain_vmdriver::Reach;
+use sustain_proto::ServiceName;
+use sustain_vmdriver::{MachineSpec, Reach};
 
-use super::defaults::{Defaults, Omitted, Record};
+use super::comparison::difference;
+use super::service::default_service;
 use super::{
-    Config, Consent, DnsRecords, Hostname, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
+    ClientAddresses, DurabilityMode, Duration, ServiceConfig, ServiceOptions, ServiceSpec, UdpForward,
+    VmOptions,
 };
 
-/// Everything in a node's configuration file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NodeSettings {
-    /// The keys that [`Config`] has.
-    pub config: Config,
-    /// The other top-level keys.
-    pub options: NodeOptions,
-    /// The other keys of the services in the file.
-    pub(super) service_keys: BTreeMap<ServiceName, ServiceKeys>,
-    /// The defaults of those services in the file that do not name theirs.
-    pub(crate) recorded_defaults: Record,
-    /// The entries of `nodes` whose address is a host name. In `config` they have a placeholder.
-    pub(super) host_names: BTreeMap<NodeId, Address>,
-    /// The other keys of the table `dns`.
-    pub(crate) dns_records: DnsRecords,
+/// Everything that a node knows about how to run a service, from its file or from the cluster's definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceSettings {
+    /// The keys that [`ServiceConfig`] has.
+    pub config: ServiceConfig,
+    /// The other keys of the service's table.
+    pub options: ServiceOptions,
+    /// The other keys of its table `vm`.
+    pub hardware: VmOptions,
+    /// Whether `snapctl service create` made it. Its boot files then exist only on the first node, until the first
+    /// snapshot is durable, and its snapshots contain them.
+    pub is_created: bool,
+    /// Whether `tolerance` is only an upper bound, which is lowered while too few nodes are reachable.
+    pub adapts_tolerance: bool,
+    /// Whether the user has named the CPU model of a created service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cpu_chosen: bool,
+    /// What this node lets the guest reach besides the Internet.
+    #[serde(skip)]
+    pub(crate) reach: Reach,
+    /// This node's interface for the guest, if that is on the LAN.
+    #[serde(skip)]
+    pub(crate) lan_interface: Option<String>,
 }
 
-/// What [`ServiceConfig`] does not tell of a service's table.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct ServiceKeys {
-    pub(super) options: ServiceOptions,
-    pub(super) hardware: VmOptions,
-    pub(super) omitted: Omitted,
-}
-
-/// The top-level keys that [`Config`] lacks.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-#[non_exhaustive]
-pub struct NodeOptions {
-    /// A program, with its leading arguments, that is told of failovers, conflicts and lost protection.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub notify: Vec<String>,
-    /// Further names, such as a proxy's, under which the HTTP port answers.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub http_names: Vec<Hostname>,
-    /// What services that are defined in the cluster may do on this host.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub allow: BTreeSet<Consent>,
-    /// The IP address on which those services accept clients. See [`NodeSettings::service_address`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub service_address: Option<IpAddr>,
-    /// The ports, TCP and UDP, on which a node without the cluster's secret accepts those services' clients.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub public_entry: BTreeSet<NonZeroU16>,
-    /// The interface through which those services' guests may join this host's LAN.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lan_interface: Option<String>,
-    /// Further addresses and host names at which this node is reached.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub addresses: Vec<Address>,
-    /// Whether this node's address in `nodes` is that of a router which forwards no port to it.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub behind_nat: bool,
-    /// Whether this node relays packets between members that have no direct path. It does by default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub relay: Option<bool>,
-}
-
-impl NodeOptions {
-    pub(super) const KEYS: &[&str] = &[
-        "notify",
-        "http-names",
-        "allow",
-        "service-address",
-        "public-entry",
-        "lan-interface",
-        "addresses",
-        "behind-nat",
-        "relay",
-    ];
-}
-
-impl NodeSettings {
-    /// Whether this node votes without storing snapshots.
-    pub(crate) fn is_witness(&self) -> bool {
-        self.own().is_some_and(|own| sustain_gossip::internal::is_witness(&own.domain))
-    }
-
-    /// The services in the file, each with its defaults.
-    #[must_use]
-    pub fn file_services(&self) -> Vec<ServiceSettings> {
-        let settings = |config: &ServiceConfig| {
-            let recorded = self.recorded_defaults.get(&config.name).copied();
-            let defaults = self.written_defaults(&config.name).or(recorded);
-            self.file_service(config, defaults.unwrap_or(Defaults::Current))
-        };
-        self.config.services.iter().map(settings).collect()
-    }
-
-    /// A service in the file, as it is with these defaults.
-    pub(crate) fn file_service(&self, config: &ServiceConfig, defaults: Defaults) -> ServiceSettings {
-        let ServiceKeys { options, hardware, omitted } =
-            self.service_keys.get(&config.name).cloned().unwrap_or_default();
-        let mut service = ServiceSettings { options, hardware, ..config.clone().into() };
-        match defaults {
-            // The settings are then exactly those that release 0.4 offers to a joining node, and exports.
-            Defaults::Former => service.options.defaults = None,
-            Defaults::Current => {
-                service.apply_current_defaults(omitted);
-                service.reach = self.reach();
-            }
+impl From<ServiceConfig> for ServiceSettings {
+    fn from(config: ServiceConfig) -> Self {
+        let (options, hardware, reach) = Default::default();
+        Self {
+            config,
+            options,
+            hardware,
+            is_created: false,
+            adapts_tolerance: false,
+            is_cpu_chosen: false,
+            reach,
+            lan_interface: None,
         }
+    }
+}
+
+impl Deref for ServiceSettings {
+    type Target = ServiceConfig;
+
+    fn deref(&self) -> &ServiceConfig {
+        &self.config
+    }
+}
+
+impl From<ServiceSettings> for ServiceSpec {
+    /// Converts the result of [`ServiceSpec::settings`] back.
+    fn from(settings: ServiceSettings) -> Self {
+        let ServiceSettings { config, options, hardware, adapts_tolerance, is_cpu_chosen, .. } = settings;
+        Self { adapts_tolerance, is_cpu_chosen, service: config, options, hardware }
+    }
+}
+
+impl ServiceSettings {
+    /// The specification that the service's driver runs.
+    #[must_use]
+    pub fn machine(&self) -> MachineSpec {
+        super::drivers::machine_of(&self.resolve())
+    }
+
+    /// These settings with their defaults named, so that another node's file gives them the same meaning.
+    #[must_use]
+    pub fn with_named_defaults(&self) -> Self {
+        let mut service = self.clone();
+        service.options.defaults = Some(self.resolve().defaults);
         service
     }
 
-    /// What this node lets guests reach besides the Internet.
-    pub(crate) fn reach(&self) -> Reach {
-        let allow = &self.options.allow;
-        Reach { host: allow.contains(&Consent::OutboundHost), lan: allow.contains(&Consent::OutboundLan) }
-    }
-
-    /// The IP address on which created services accept clients: `service-address`, or else all of the host's
-    /// addresses. A node whose cluster address is on loopback stays there.
+    /// The durability mode.
     #[must_use]
-    pub fn service_address(&self) -> IpAddr {
-        self.options.service_address.unwrap_or_else(|| match self.own().map(|own| own.address.ip()) {
-            Some(own) if own.is_loopback() => own,
-            Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-            _ if self.listen.is_some_and(|listen| listen.is_ipv6()) => Ipv6Addr::UNSPECIFIED.into(),
-            _ => Ipv4Addr::UNSPECIFIED.into(),
-        })
+    pub fn durability(&self) -> DurabilityMode {
+        self.resolve().durability
+    }
+
+    /// Whether output waits until the state that produced it is committed.
+    #[must_use]
+    pub fn is_sync(&self) -> bool {
+        self.durability().holds_output()
+    }
+
+    /// The source address of clients in the guest.
+    #[must_use]
+    pub fn client_addresses(&self) -> ClientAddresses {
+        self.resolve().client_addresses
+    }
+
+    /// Whether the guest sees each client's own address.
+    #[must_use]
+    pub fn has_real_addresses(&self) -> bool {
+        self.client_addresses() == ClientAddresses::Real
+    }
+
+    /// Whether a public entry node may pass clients to the service.
+    #[must_use]
+    pub fn is_public(&self) -> bool {
+        self.resolve().is_public()
+    }
+
+    /// The UDP ports through which clients reach the service.
+    #[must_use]
+    pub fn udp_forwards(&self) -> &[UdpForward] {
+        &self.options.udp_forwards
+    }
+
+    /// Whether connections to this TCP port of the guest start with a PROXY protocol header.
+    #[must_use]
+    pub fn uses_proxy_protocol(&self, guest_port: NonZeroU16) -> bool {
+        self.options.proxy_protocol.contains(&guest_port)
+    }
+
+    /// The number of TCP connections that the service may have at once.
+    #[must_use]
+    pub fn max_connections(&self) -> usize {
+        self.resolve().max_connections
+    }
+
+    /// Whether a setting works only with a gateway.
+    #[must_use]
+    pub fn needs_gateway(&self) -> bool {
+        self.resolve().needs_gateway()
+    }
+
+    /// Whether fewer than half of the nodes may take over by themselves. By default they may, except for a
+    /// service of type 1 without a merge helper, whose two branches could not be reconciled. In synchronous mode they
+    /// never may.
+    #[must_use]
+    pub fn minority_takeover(&self) -> bool {
+        self.resolve().minority_takeover
+    }
+
+    /// Whether a snapshot is durable only if it survives the loss of the primary's failure domain, provided that the
+    /// cluster has a member outside it. By default that is so.
+    #[must_use]
+    pub fn site_durability(&self) -> bool {
+        self.resolve().site_durability
+    }
+
+    /// The longest time between snapshots while there is no traffic, disk write or mark. By default that is the
+    /// interval, except for a VM without outbound access: only then does the node see all that the service
+    /// does.
+    #[must_use]
+    pub fn idle_interval(&self) -> Duration {
+        self.resolve().idle_interval
+    }
+
+    /// Describes the settings that must be equal on all nodes and are not, such as `durability sync instead of async`.
+    #[must_use]
+    pub fn difference_from(&self, other: &Self) -> Option<String> {
+        difference(&self.resolve().agreed(), &other.resolve().agreed())
     }
 }
 
-impl From<Config> for NodeSettings {
-    fn from(config: Config) -> Self {
-        let (options, service_keys, recorded_defaults, host_names, dns_records) = Default::default();
-        Self { config, options, service_keys, recorded_defaults, host_names, dns_records }
-    }
-}
-
-impl Deref for NodeSettings {
-    type Target = Config;
-
-    fn deref(&self) -> &Config {
-        &self.config
+impl ServiceOptions {
+    /// The keys that concern clients, without those that have their default.
+    #[must_use]
+    pub fn for_clients(&self) -> Self {
+        // These keys have the same defaults in every service.
+        let Ok(name) = ServiceName::new("any") else { return self.clone() };
+        let service =
+            ServiceSettings { options: self.clone(), ..default_service(name, String::new()).into() };
+        service.select(|setting| setting.is_for_clients)
     }
 }

@@ -175,7 +175,6 @@ impl std::ops::Deref for ResolvedService {
 /// The keys of a service that [`ServiceConfig`] lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct ServiceOptions {
     /// The defaults of a service in a configuration file. Settings that lack the key are from release 0.4.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -227,7 +226,6 @@ pub struct ServiceOptions {
 /// The keys of a VM that [`VmConfig`](super::VmConfig) lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct VmOptions {
     /// The firmware. Defaults to BIOS.
     #[serde(skip_serializing_if = "Option::is_none")]

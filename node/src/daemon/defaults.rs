@@ -10,8 +10,7 @@ use sustain_gossip::{Cluster, replace_file};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Cursor, Reply};
 use sustain_store::Store;
-use sustain_vmdriver::Accel;
-use sustain_vmdriver::internal::host_cpu;
+use sustain_vmdriver::{Accel, host_cpu};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -21,14 +20,14 @@ use super::wanted::{self, Wanted};
 use crate::config::comparison::{Definition, difference};
 use crate::config::defaults::{Record, read_record, record_file};
 use crate::config::drivers::machine_of;
-use crate::config::{Defaults, NodeSettings};
+use crate::config::{Config, Defaults};
 use crate::limits;
 
 /// How long a starting node waits to hear how its peers run a service that is new to it.
 const PEERS_TIMEOUT: Duration = limits::PEERS_PATIENCE;
 
 /// Decides what this node's own files tell. The cluster must not have started, because it adds snapshots.
-pub(super) async fn recall(mut config: NodeSettings, store: &Store) -> Arc<NodeSettings> {
+pub(super) async fn recall(mut config: Config, store: &Store) -> Arc<Config> {
     let directory = config.store.clone();
     let read = spawn_blocking(move || read_record(&directory)).await;
     let has_snapshots = |name: &ServiceName| !store.snapshots_known(name).is_empty();
@@ -58,11 +57,11 @@ pub(super) async fn recall(mut config: NodeSettings, store: &Store) -> Arc<NodeS
 
 /// Decides the remaining services with the help of the peers. Returns the configuration, and its services as they run.
 pub(super) async fn settle(
-    reloaded: &watch::Sender<Arc<NodeSettings>>,
+    reloaded: &watch::Sender<Arc<Config>>,
     in_file: Vec<(Wanted, Reserved)>,
     cluster: &Cluster,
-) -> (Arc<NodeSettings>, Vec<(Wanted, Reserved)>) {
-    let mut config = NodeSettings::clone(&reloaded.borrow());
+) -> (Arc<Config>, Vec<(Wanted, Reserved)>) {
+    let mut config = Config::clone(&reloaded.borrow());
     let mut asking = JoinSet::new();
     for service in config.services.iter().filter(|it| !config.recorded_defaults.contains_key(&it.name)) {
         let former = config.file_service(service, Defaults::Former).resolve().agreed();
@@ -138,7 +137,7 @@ async fn defend_cpu(wanted: &mut Wanted) {
 }
 
 /// Writes the record, unless it is unchanged. A node with a full disk must still start.
-async fn save(config: &NodeSettings) {
+async fn save(config: &Config) {
     let store = config.store.clone();
     let record = config.recorded_defaults.clone();
     let write = move || {

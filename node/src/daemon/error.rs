@@ -9,7 +9,6 @@ use crate::exit;
 
 /// Why a daemon does not start.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DaemonError {
     /// The node's key cannot be loaded.
     #[error("cannot use the node's key")]

@@ -7,20 +7,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sustain_gossip::internal::{SecretFile, service_of};
 use sustain_gossip::membership::RemovedNode;
-use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
-use sustain_proto::internal::InputPart;
+use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer, SecretFile, service_of};
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Ballot, Call, Message, Reply, Request, Response};
-use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
+use sustain_proto::{InputPart, NodeId, ServiceName, SnapshotId, Term};
 use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use super::public_entry::Reach;
 use crate::api::admin::common_cpu;
-use crate::config::{NodeSettings, ServiceSpec, load_secrets};
+use crate::config::{Config, ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
 use crate::hosting::Hosting;
@@ -53,7 +51,7 @@ pub(crate) struct NodeHandler {
     /// The file with the cluster's secrets.
     pub(crate) secret_file: Option<PathBuf>,
     /// The configuration, whose services are offered to a joining node. Created ones reach it by themselves.
-    pub(crate) config: watch::Receiver<Arc<NodeSettings>>,
+    pub(crate) config: watch::Receiver<Arc<Config>>,
     pub(crate) store: Store,
     pub(crate) logs: LogReplicas,
     pub(crate) observers: Observers,

@@ -49,7 +49,7 @@ use crate::api::boot_files::BootFiles;
 use crate::api::monitor::{self, Monitor};
 use crate::archive::{self, ArchiveParts, Archiver};
 use crate::config::service::TOLERANCE_DEFAULT;
-use crate::config::{Config, NodeSettings, ServiceSpec};
+use crate::config::{Config, ServiceSpec};
 use crate::definitions::Definitions;
 use crate::events::EventLog;
 use crate::hosting::{Hosting, survey};
@@ -57,13 +57,12 @@ use crate::limits;
 use crate::names::Names;
 use crate::replica::format::{self, RecordFile};
 use crate::replica::log::LogReplicas;
-use crate::replica::logged;
 use crate::replica::observers::Observers;
-use crate::replica::purge;
 use crate::replica::repair::Repairer;
 use crate::replica::retain::{retain_at_start, retain_returned};
 use crate::replica::scrub::{self, ScrubWatch, Scrubber};
 use crate::replica::spread::mark_spread;
+use crate::replica::{logged, purge};
 use crate::service::{ReserveDisk, ServiceHandle};
 use crate::table::ServiceTable;
 
@@ -73,7 +72,7 @@ pub struct Daemon {
     tasks: TaskTracker,
     cancel: CancellationToken,
     /// The configuration, with the keys that were reloaded.
-    config: watch::Sender<Arc<NodeSettings>>,
+    config: watch::Sender<Arc<Config>>,
     /// The member that removed this node from the cluster, once that has happened.
     removal: watch::Receiver<Option<String>>,
     services: ServiceTable,
@@ -142,7 +141,7 @@ async fn bind(config: &Config, own: NodeId, disk: Arc<dyn Disk>) -> Result<Bound
 }
 
 async fn open_definitions(
-    config: &Arc<NodeSettings>,
+    config: &Arc<Config>,
     own: NodeId,
     store: &Store,
     events: &Arc<EventLog>,
@@ -154,7 +153,7 @@ async fn open_definitions(
 
 /// Enters the configuration's services in the table before the cluster starts, so that peers' requests wait for them.
 fn reserve_file_services(
-    config: &NodeSettings,
+    config: &Config,
     clients: Vec<Vec<TcpListener>>,
     table: &ServiceTable,
 ) -> Vec<(Wanted, Reserved)> {
@@ -166,38 +165,21 @@ fn reserve_file_services(
     wanted::in_file(config).into_iter().zip(clients).map(reserve).collect()
 }
 
-/// Starts a node whose store and logs use the given disk, into which a test can inject faults.
-///
-/// # Errors
-/// As [`Daemon::start`].
-pub async fn start_on_disk(
-    config: NodeSettings,
-    driver: Arc<dyn VmDriver>,
-    disk: Arc<dyn Disk>,
-) -> Result<Daemon, DaemonError> {
-    Daemon::start_on(config, driver, disk).await
-}
-
 impl Daemon {
     /// Starts a node. It runs in the background until [`Daemon::stop`].
     ///
     /// # Errors
     /// If a key, directory, socket or port is unavailable, or the cluster's settings are invalid.
     pub async fn start(config: Config, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
-        Self::start_with(config.into(), driver).await
-    }
-
-    /// Like [`Daemon::start`], with all keys of the configuration.
-    ///
-    /// # Errors
-    /// As [`Daemon::start`].
-    pub async fn start_with(config: NodeSettings, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
         Self::start_on(config, driver, Arc::new(RealDisk)).await
     }
 
-    /// Like [`Daemon::start_with`], with the disk through which the store and the logs are read and written.
-    async fn start_on(
-        config: NodeSettings,
+    /// Like [`Daemon::start`], with the disk through which the store and the logs are read and written.
+    ///
+    /// # Errors
+    /// As [`Daemon::start`].
+    pub async fn start_on(
+        config: Config,
         driver: Arc<dyn VmDriver>,
         disk: Arc<dyn Disk>,
     ) -> Result<Self, DaemonError> {
@@ -272,12 +254,7 @@ impl Daemon {
     }
 
     /// Loads the settings and records of the node's archive.
-    fn archiver(
-        &self,
-        config: &Arc<NodeSettings>,
-        store: &Store,
-        definitions: &Definitions,
-    ) -> Arc<Archiver> {
+    fn archiver(&self, config: &Arc<Config>, store: &Store, definitions: &Definitions) -> Arc<Archiver> {
         Arc::new(Archiver::load(ArchiveParts {
             config: config.clone(),
             store: store.clone(),
@@ -391,11 +368,11 @@ impl Daemon {
 
     /// Applies `allow`, `service-address` and `public-entry` from a configuration that was read again. The other keys
     /// are read only at startup. Returns whether `config` is now fully in effect.
-    pub fn reload(&self, config: &NodeSettings) -> bool {
-        let mut current = NodeSettings::clone(&self.config.borrow());
-        current.options.allow.clone_from(&config.options.allow);
-        current.options.service_address = config.options.service_address;
-        current.options.public_entry.clone_from(&config.options.public_entry);
+    pub fn reload(&self, config: &Config) -> bool {
+        let mut current = Config::clone(&self.config.borrow());
+        current.allow.clone_from(&config.allow);
+        current.service_address = config.service_address;
+        current.public_entry.clone_from(&config.public_entry);
         let is_complete = current == *config;
         self.config.send_replace(Arc::new(current));
         is_complete

@@ -8,11 +8,11 @@ use sustain_gossip::{Cluster, ClusterConfig, Handler, NodeKey, Peer, StartError}
 use sustain_proto::address::is_placeholder;
 use sustain_store::Store;
 
-use crate::config::{NodeConfig, NodeSettings};
+use crate::config::{Config, NodeConfig};
 use crate::setup::addresses::first_ip;
 
 pub(super) async fn start(
-    config: &NodeSettings,
+    config: &Config,
     (key, own): (NodeKey, &NodeConfig),
     store: Store,
     handler: Arc<dyn Handler>,

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 
 use parking_lot::Mutex;
-use sustain_gateway::internal::GuestPorts;
-use sustain_gossip::internal::{Grant, Ports as HostPorts};
+use sustain_gateway::GuestPorts;
+use sustain_gossip::{Grant, Ports as HostPorts};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;

@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::config::drivers::{driver_of, gateway_of, machine_of};
-use crate::config::{NodeSettings, ResolvedService};
+use crate::config::{Config, ResolvedService};
 use crate::events::{EventLog, Happening};
 use crate::hosting::Hosting;
 use crate::logic::MachineConfig;
@@ -24,7 +24,7 @@ use crate::service::{DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, S
 use crate::table::ServiceTable;
 
 pub(super) struct Resources {
-    pub(super) config: Arc<NodeSettings>,
+    pub(super) config: Arc<Config>,
     pub(super) store: Store,
     pub(super) scrub: Arc<ScrubWatch>,
     pub(super) cluster: Cluster,
@@ -140,7 +140,7 @@ impl Resources {
         }
         let (settings, service) = (&wanted.settings, &wanted.settings.name);
         let (driver, spec) = (driver_of(settings, &self.vms), machine_of(settings));
-        let problem = match tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await {
+        let problem = match tokio::task::spawn_blocking(move || driver.check(&spec)).await {
             Ok(Ok(report)) => {
                 let (by, accel) = (report.qemu_version, report.accel.as_str());
                 tracing::info!(%service, by, accel, "can run the service");

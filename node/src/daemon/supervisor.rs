@@ -23,7 +23,7 @@ use super::resources::Resources;
 use super::shared_ports::SharedPorts;
 use super::wanted::{self, Wanted};
 use crate::api::boot_files::BootFiles;
-use crate::config::{Consent, NodeSettings};
+use crate::config::{Config, Consent};
 use crate::definitions::{Definition, Definitions};
 use crate::limits;
 use crate::logic::Role;
@@ -119,7 +119,7 @@ impl Supervisor {
     }
 
     /// Follows the definitions and the reloaded configuration. Runs until it is dropped.
-    pub(super) async fn run(mut self, mut config: watch::Receiver<Arc<NodeSettings>>) {
+    pub(super) async fn run(mut self, mut config: watch::Receiver<Arc<Config>>) {
         // A service that was deleted while this node was down must not come back.
         self.definitions.settled().await;
         let mut definitions = self.definitions.watch();
@@ -212,8 +212,7 @@ impl Supervisor {
     async fn apply(&mut self, wanted: Wanted) {
         let name = wanted.settings.name.clone();
         // A running VM can change neither its driver nor its network, so a change of those consents hands it over.
-        let is_withheld =
-            !wanted.is_outbound() && !self.node.config.options.allow.contains(&Consent::Outbound);
+        let is_withheld = !wanted.is_outbound() && !self.node.config.allow.contains(&Consent::Outbound);
         let has_other_consent = |instance: &Instance| {
             let (old, new) = (&instance.wanted.settings, &wanted.settings);
             old.command != new.command

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
-use crate::config::{Defaults, Hostname, NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
+use crate::config::{Config, Defaults, Hostname, ResolvedService, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
 use crate::table::listeners::Listener;
 
@@ -40,7 +40,7 @@ pub(super) struct Created {
 }
 
 /// The services of the configuration.
-pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
+pub(super) fn in_file(node: &Config) -> Vec<Wanted> {
     let mut all = Vec::new();
     for service in node.file_services() {
         let settings = service.resolve();
@@ -58,7 +58,7 @@ pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
 
 /// The created services. A node without a service's key does not run it, and opens only the ports in `public-entry`.
 pub(super) fn created(
-    node: &NodeSettings,
+    node: &Config,
     own: NodeId,
     definitions: Vec<Definition>,
     files: &BootFiles,
@@ -78,9 +78,7 @@ pub(super) fn created(
             continue;
         }
         match ServiceSpec::parse(&definition.settings) {
-            _ if !definition.has_key && node.options.public_entry.is_empty() => {
-                created.unusable.push(definition)
-            }
+            _ if !definition.has_key && node.public_entry.is_empty() => created.unusable.push(definition),
             Ok(spec) if spec.service.name == name && !definition.has_key => {
                 if let Some(settings) = spec.on_public_entry(node) {
                     created.public.push(Wanted {

@@ -24,7 +24,6 @@ const ATTEMPTS: usize = 3;
 /// The members that must answer before an edit is made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Quorum {
     /// None.
     Any,
@@ -42,7 +41,6 @@ impl Quorum {
 
 /// The result of a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Written {
     /// The definition now in force; none after a purge.
     pub definition: Option<Definition>,
@@ -52,7 +50,6 @@ pub struct Written {
 
 /// What one member holds of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Member {
     /// The member.
     pub node: NodeId,
@@ -67,7 +64,6 @@ pub struct Member {
 /// Whether a member has the same definition as this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum MemberState {
     /// It has the definition on disk, and has freed the space of any purge.
     Current,

@@ -12,7 +12,6 @@ use crate::failure::Failure;
 
 /// An error from reading or changing service definitions.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DefinitionError {
     /// The name is in use.
     #[error("the service {name} already exists")]

@@ -14,7 +14,6 @@ use crate::config::SecretError;
 
 /// The result of a key change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeyChange {
     /// The service.
     pub service: ServiceName,
@@ -28,7 +27,6 @@ pub struct KeyChange {
 
 /// The result of forgetting a service's old keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeysForgotten {
     /// The service.
     pub service: ServiceName,

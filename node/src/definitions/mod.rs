@@ -13,7 +13,6 @@ mod edits;
 mod error;
 mod files;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
 pub mod fuzzing;
 mod grace;
 mod keys;

@@ -10,12 +10,13 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
+use sustain_proto::address::Address;
 use sustain_proto::checked_text::{Flaw, checked_words, format_checked};
 use sustain_store::{ClusterKeys, Secrets};
 use toml::{Table, Value};
 
 use super::logic::notes::Exported;
-use crate::config::{Config, Defaults, NodeConfig, NodeSettings, ServiceConfig, ServiceOptions, VmOptions};
+use crate::config::{Config, Defaults, NodeConfig, ServiceConfig, ServiceOptions, VmOptions};
 
 pub(super) const TITLE: &str = "sustain recovery file, version 1";
 
@@ -59,7 +60,7 @@ impl RecoveryFile {
 
     /// Collects what a node knows, given its [`Config::cluster_keys`].
     #[must_use]
-    pub fn of(settings: &NodeSettings, keys: ClusterKeys) -> Self {
+    pub fn of(settings: &Config, keys: ClusterKeys) -> Self {
         let services = settings.file_services().into_iter();
         let services =
             services.map(|it| FileService { config: it.config, options: it.options, hardware: it.hardware });
@@ -148,11 +149,13 @@ impl RecoveryFile {
         &self,
         own: &NodeConfig,
         listen: Option<SocketAddr>,
+        addresses: &[Address],
         is_kept: impl Fn(&ServiceName) -> bool,
     ) -> Result<String, toml::ser::Error> {
         let mut table = Table::try_from(Config {
             secret_file: self.keys.secrets.as_ref().map(|_| Self::secret_file(None).into()),
             listen: listen.filter(|listen| *listen != own.address),
+            addresses: addresses.to_vec(),
             ..Config::new(self.cluster.clone(), own.name.clone(), vec![own.clone()])
         })?;
         let kept = self.services.iter().filter(|service| is_kept(&service.config.name));
@@ -204,7 +207,7 @@ mod tests {
     use sustain_store::Secret;
 
     use super::*;
-    use crate::config::parse_settings;
+    use crate::config::parse;
 
     fn node(name: &str, address: &str) -> NodeConfig {
         let (id, address) = (NodeId::from_bytes([1; 32]), address.parse().unwrap());
@@ -221,7 +224,7 @@ mod tests {
                        [[services.forwards]]\nlisten = '127.0.0.1:22'\nguest-port = 22\n\
                        [services.vm]\nmemory = '1G'\ndisk = 'mail.raw'\ncold-boot = true\n";
         let text = toml::to_string(&config).unwrap() + service;
-        let settings = parse_settings(&text, Path::new("/lost/config.toml")).unwrap();
+        let settings = parse(&text, Path::new("/lost/config.toml")).unwrap();
         let secrets = |byte| Some(Secrets::one(Secret::from_bytes([byte; 32])));
         let keys =
             ClusterKeys { secrets: secrets(1), services: [("mail".parse().unwrap(), secrets(2))].into() };
@@ -251,8 +254,8 @@ mod tests {
 
     #[test]
     fn a_configured_service_moves_to_the_new_node_with_all_its_keys() {
-        let text = file().configuration(&node("new", "198.51.100.7:7411"), None, |_| true).unwrap();
-        let mail = parse_settings(&text, Path::new("/new/config.toml")).unwrap().file_services().remove(0);
+        let text = file().configuration(&node("new", "198.51.100.7:7411"), None, &[], |_| true).unwrap();
+        let mail = parse(&text, Path::new("/new/config.toml")).unwrap().file_services().remove(0);
         let ports: Vec<String> = mail.forwards.iter().map(|forward| forward.listen.to_string()).collect();
         assert_eq!(ports, ["198.51.100.7:25", "127.0.0.1:22"]);
         assert_eq!(mail.udp_forwards()[0].listen.to_string(), "198.51.100.7:53");

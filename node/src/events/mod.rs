@@ -13,10 +13,9 @@ use sustain_proto::{NodeId, PackId, ServiceName, SnapshotId, Term};
 use tokio::sync::Notify;
 
 pub use self::notices::{Notice, NoticeKind};
-use crate::clock;
 use crate::events::woken::Woken;
-use crate::limits;
 use crate::logic::Role;
+use crate::{clock, limits};
 
 /// An event on this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -329,9 +328,6 @@ pub struct EventLog {
     notices: Mutex<VecDeque<Notice>>,
     added: Notify,
 }
-
-// Part of the public API; `parking_lot` locks do not provide it.
-impl std::panic::RefUnwindSafe for EventLog {}
 
 impl EventLog {
     /// Records an event with the current time, and logs it.

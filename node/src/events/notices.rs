@@ -5,7 +5,6 @@ use sustain_proto::ServiceName;
 
 /// A notice of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Notice {
     /// Counts up from 1, separately from the numbers of events.
     pub number: u64,
@@ -22,7 +21,6 @@ pub struct Notice {
 /// The kinds of [`Notice`]. The primary reports them, unless the variant says otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum NoticeKind {
     /// The service booted from a snapshot's disk, without its memory.
     ColdBoot,

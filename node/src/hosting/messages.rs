@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::internal::Ports;
-use sustain_gossip::{Cluster, RequestError};
+use sustain_gossip::{Cluster, Ports, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
@@ -113,14 +112,14 @@ impl Hosting {
             }
             Question::Offer => {
                 let settings = self.reloaded.borrow().clone();
-                let reaches_lan = settings.options.allow.contains(&Consent::OutboundLan);
+                let reaches_lan = settings.allow.contains(&Consent::OutboundLan);
                 let room = spawn_blocking(move || room_bytes(&settings.store, &settings.run)).await;
                 return Answer::Offer { room_bytes: room.unwrap_or_default(), reaches_lan };
             }
             Question::Role => {
                 return Answer::Role(Role {
                     is_keyless: self.config.secret_file.is_none(),
-                    ports: self.reloaded.borrow().options.public_entry.clone(),
+                    ports: self.reloaded.borrow().public_entry.clone(),
                     services: self.config.services.iter().map(|service| service.name.clone()).collect(),
                 });
             }

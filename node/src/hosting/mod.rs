@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use self::drain::Duty;
 use self::messages::Report;
-use crate::config::NodeSettings;
+use crate::config::Config;
 use crate::logic::layout::{Guest, Host, Layout};
 use crate::logic::{Reluctance, Role};
 
@@ -137,9 +137,9 @@ impl State {
 }
 
 pub(crate) struct Hosting {
-    config: Arc<NodeSettings>,
+    config: Arc<Config>,
     /// The configuration, with the keys that were reloaded.
-    reloaded: watch::Receiver<Arc<NodeSettings>>,
+    reloaded: watch::Receiver<Arc<Config>>,
     state: Mutex<State>,
     /// Is held during a step of an election, so that two services cannot claim the same memory.
     election: Mutex<()>,
@@ -148,7 +148,7 @@ pub(crate) struct Hosting {
 }
 
 impl Hosting {
-    pub(crate) fn load(reloaded: watch::Receiver<Arc<NodeSettings>>) -> Arc<Self> {
+    pub(crate) fn load(reloaded: watch::Receiver<Arc<Config>>) -> Arc<Self> {
         let config = reloaded.borrow().clone();
         let hosting = Self {
             config,
@@ -287,7 +287,7 @@ impl Hosting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::parse_settings;
+    use crate::config::parse;
 
     #[test]
     fn a_hot_standby_yields_its_memory_to_services_that_lack_a_node() {
@@ -324,7 +324,7 @@ mod tests {
              [[nodes]]\nname = 'a'\nid = '{}'\naddress = '127.0.0.1:7946'\npriority = 1\n",
             "1".repeat(64)
         );
-        let config = Arc::new(parse_settings(&text, &directory.path().join("config.toml")).unwrap());
+        let config = Arc::new(parse(&text, &directory.path().join("config.toml")).unwrap());
         assert!(!Hosting::load(watch::channel(config.clone()).1).is_drained());
         std::fs::write(directory.path().join(".drained"), "").unwrap();
         assert!(Hosting::load(watch::channel(config).1).is_drained());

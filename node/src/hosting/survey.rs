@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
-use sustain_store::Store;
-use sustain_store::internal::{RESERVE_BYTES_MIN, reserve_bytes};
-use sustain_vmdriver::internal::{memory_available, memory_of_vm};
+use sustain_store::{RESERVE_BYTES_MIN, Store};
+use sustain_vmdriver::{memory_available, memory_of_vm};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -52,7 +51,7 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster, store: Store) {
         let clock = Monotonic::start();
         let mut trend = Trend::default();
         loop {
-            let reserve_bytes = reserve_bytes(&store);
+            let reserve_bytes = store.reserve_bytes();
             let store = hosting.config.store.clone();
             let run = hosting.config.run.clone();
             let measure = move || {

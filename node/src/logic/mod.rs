@@ -6,7 +6,6 @@
 pub(crate) mod branches;
 pub(crate) mod cache;
 mod channel;
-mod compat;
 pub(crate) mod cpu;
 pub(crate) mod disk_health;
 mod durable;
@@ -45,7 +44,6 @@ pub(crate) mod write_back;
 mod tests;
 
 pub use channel::{Channel, ChannelOutput, ChannelView, SnapshotToken};
-pub use compat::{Action, Event};
 pub(crate) use effect::Effect;
 pub(crate) use election::reluctance::Reluctance;
 pub use election::{ElectionRule, NewestFirst, Stand, StaticPriority};

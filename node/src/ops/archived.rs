@@ -3,10 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use sustain_archive::internal::{ArchiveError, Bucket, Series, attach, check_key, fetch_definitions};
-use sustain_proto::SnapshotId;
-use sustain_proto::internal::CapabilitySet;
-use sustain_store::internal::enable_capabilities;
+use sustain_archive::{ArchiveError, Bucket, Series, attach, check_key, fetch_definitions};
+use sustain_proto::{CapabilitySet, SnapshotId};
 use sustain_store::{ClusterKeys, KeySource, Store, StoreOptions, error_chain};
 
 use crate::definitions::StoredDefinitions;
@@ -20,7 +18,7 @@ use crate::failure::{Failure, exit_code};
 pub fn open_unlocked(directory: &Path, keys: &ClusterKeys) -> Result<Store, Failure> {
     let store = open(directory, keys, StoreOptions { create: true, ..StoreOptions::default() })?;
     // A recovered cluster has no older node, and the services' settings may need any capability.
-    enable_capabilities(&store, CapabilitySet::all()).map_err(|error| ArchiveError::Local {
+    store.enable_capabilities(CapabilitySet::all()).map_err(|error| ArchiveError::Local {
         action: "write",
         path: directory.to_owned(),
         reason: error.to_string(),

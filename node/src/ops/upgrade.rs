@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat, VersionedManifest};
-use sustain_store::internal::Capabilities;
-use sustain_store::{Fault, Progress, Store};
+use sustain_store::{Capabilities, Fault, Progress, Store};
 
 use crate::exit;
 use crate::ops::operations::Failure;
@@ -12,7 +11,6 @@ use crate::ops::upkeep;
 /// A request for an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct UpgradeCall {
     /// Checks and reports without changing anything.
     pub dry_run: bool,
@@ -34,7 +32,6 @@ impl UpgradeCall {
 
 /// The result of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UpgradeOutput {
     /// Whether it was a dry run.
     pub dry_run: bool,
@@ -61,7 +58,6 @@ pub struct UpgradeOutput {
 
 /// A weaker default of an earlier release that a service or a member has kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FormerDefault {
     /// The service that has it.
     pub service: Option<ServiceName>,
@@ -79,7 +75,6 @@ pub struct FormerDefault {
 
 /// A service after an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ServiceUpgrade {
     /// Its name.
     pub service: ServiceName,
@@ -95,7 +90,6 @@ pub struct ServiceUpgrade {
 
 /// Another node after an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeUpgrade {
     /// Its name.
     pub name: String,

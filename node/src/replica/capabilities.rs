@@ -4,23 +4,21 @@
 //! enabled. Enabling one ends downgrades, so a cluster begins with it or gets it from `snapctl upgrade`.
 
 use sustain_gossip::{Cluster, RequestError};
-use sustain_proto::internal::{Capability, CapabilityReport, CapabilitySet};
 use sustain_proto::wire::{Call, Reply};
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{Capability, CapabilityReport, CapabilitySet, NodeId, ServiceName};
 use sustain_store::Store;
-use sustain_store::internal::{capabilities, enable_capabilities};
 use tokio::task::JoinSet;
 
 use crate::limits;
 
 /// The newest format that the checkpoint logs in this store may have.
 pub(crate) fn newest_log_format(store: &Store) -> u16 {
-    if capabilities(store).has(Capability::LogFormat3) { 3 } else { log_format(store) }
+    if store.capabilities().has(Capability::LogFormat3) { 3 } else { log_format(store) }
 }
 
 /// The log format that wire version 6 and the record of the store's format name. Later ones are capabilities.
 pub(crate) fn log_format(store: &Store) -> u16 {
-    if capabilities(store).has(Capability::Copies) { 2 } else { 1 }
+    if store.capabilities().has(Capability::Copies) { 2 } else { 1 }
 }
 
 /// The capabilities for which a log format stands in wire version 6, and in the record of the store's format.
@@ -35,13 +33,13 @@ pub(crate) fn later_names(set: CapabilitySet) -> Vec<String> {
 
 /// Enables capabilities. A failure is logged, and the next exchange tries again.
 pub(crate) fn adopt_blocking(store: &Store, enabled: CapabilitySet) {
-    if let Err(error) = enable_capabilities(store, enabled) {
+    if let Err(error) = store.enable_capabilities(enabled) {
         tracing::warn!(%error, "cannot record the cluster's capabilities yet");
     }
 }
 
 async fn adopt(store: &Store, enabled: CapabilitySet) {
-    if !capabilities(store).includes(enabled) {
+    if !store.capabilities().includes(enabled) {
         let store = store.clone();
         // The store's capabilities show whether the task has succeeded.
         let _ = tokio::task::spawn_blocking(move || adopt_blocking(&store, enabled)).await;
@@ -49,7 +47,7 @@ async fn adopt(store: &Store, enabled: CapabilitySet) {
 }
 
 fn report(store: &Store) -> CapabilityReport {
-    CapabilityReport::new(CapabilitySet::all(), capabilities(store))
+    CapabilityReport::new(CapabilitySet::all(), store.capabilities())
 }
 
 /// Answers a peer that has listed its capabilities.
@@ -124,7 +122,7 @@ pub(crate) async fn exchange_with_all(cluster: &Cluster, store: &Store) -> Suppo
 /// Enables the capabilities that every member supports.
 pub(crate) async fn upgrade(cluster: &Cluster, store: &Store) -> Support {
     let support = exchange_with_all(cluster, store).await;
-    if !capabilities(store).includes(support.common()) {
+    if !store.capabilities().includes(support.common()) {
         adopt(store, support.common()).await;
         exchange_with_all(cluster, store).await;
     }

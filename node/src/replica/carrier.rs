@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sustain_gossip::Cluster;
-use sustain_log::Request;
-use sustain_log::internal::{Inbox, NamedAppend, Pass, ToReplica};
+use sustain_log::{Inbox, NamedAppend, Pass, Request, ToReplica};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};

@@ -11,18 +11,14 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
-use sustain_log::internal::{
-    Approach, ToReplica, UnsavedTail, absorb, allow_segments, approach, complete_pack, displaced_tail,
-    log_end, packs_folder, unsaved_tail,
-};
 use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
-use sustain_log::{LogFile, Position, Reply, Request, decode, encode};
-use sustain_proto::internal::Capability;
+use sustain_log::{
+    Approach, LogFile, Position, Reply, Request, ToReplica, UnsavedTail, decode, encode, packs_folder,
+};
 use sustain_proto::wire::{self, SnapshotSummary};
-use sustain_proto::{Held, NodeId, PackId, ServiceName};
+use sustain_proto::{Capability, Held, NodeId, PackId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
-use sustain_store::internal::{capabilities, reserve_bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -180,7 +176,7 @@ impl LogReplicas {
         let slot = self.open.lock().get(service)?.clone();
         let slot = slot.lock();
         let replica = slot.as_ref()?;
-        match approach(&replica.file, snapshot, &self.complete_snapshots(service)) {
+        match replica.file.approach(snapshot, &self.complete_snapshots(service)) {
             Approach::Awaited if replica.feed.strong_count() == 0 => Some(Approach::Absent),
             approach => Some(approach),
         }
@@ -190,7 +186,7 @@ impl LogReplicas {
     pub(crate) fn complete_pack(&self, service: &ServiceName, pack: PackId) -> Option<PathBuf> {
         let slot = self.open.lock().get(service)?.clone();
         let slot = slot.lock();
-        complete_pack(&slot.as_ref()?.file, pack)
+        slot.as_ref()?.file.complete_pack(pack)
     }
 
     /// Counts the tails that were added to the [`TailFiles`] of any service.
@@ -205,7 +201,7 @@ impl LogReplicas {
         }
         let slot = self.slot(service)?;
         let mut slot = slot.lock();
-        unsaved_tail(&mut self.opened(service, &mut slot)?.file, &self.complete_snapshots(service))
+        self.opened(service, &mut slot)?.file.unsaved_tail(&self.complete_snapshots(service))
     }
 
     /// Tells a peer where the log of a service ends that this node does not run.
@@ -226,7 +222,7 @@ impl LogReplicas {
         }
         let slot = self.slot(service)?;
         let mut slot = slot.try_lock_for(END_PATIENCE).ok_or(io::ErrorKind::ResourceBusy)?;
-        Ok(log_end(&self.opened(service, &mut slot)?.file, &self.complete_snapshots(service)))
+        Ok(self.opened(service, &mut slot)?.file.end(&self.complete_snapshots(service)))
     }
 
     /// The replica in a slot, which is opened if necessary.
@@ -261,7 +257,7 @@ impl LogReplicas {
     /// Whether a request has bulk data that would take the last of the reserve, which deletions and catalogs need.
     fn lacks_room_for(&self, request: &Request) -> bool {
         let bytes = payload_bytes(request) as u64;
-        let is_short = |free_bytes| free_bytes < bytes + reserve_bytes(&self.store) / 8;
+        let is_short = |free_bytes| free_bytes < bytes + self.store.reserve_bytes() / 8;
         bytes > BULK_BYTES_MIN && self.disk.free_bytes(self.store.path()).is_some_and(is_short)
     }
 
@@ -287,10 +283,10 @@ impl LogReplicas {
         let is_append = matches!(request, Request::Append { .. });
         held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
         let (held, _) = held.get_or_insert_with(|| (self.complete_snapshots(service), Instant::now()));
-        if capabilities(&self.store).has(Capability::LogFormat3) {
-            allow_segments(file);
+        if self.store.capabilities().has(Capability::LogFormat3) {
+            file.allow_segments();
         }
-        let tail = match displaced_tail(file, request, held) {
+        let tail = match file.displaced_tail(request, held) {
             Ok(tail) => tail,
             Err(error) => return Ok(Some(Reply::Failed(format!("it cannot use its log: {error}")))),
         };
@@ -352,7 +348,7 @@ impl LogReplicas {
         while let Some(Queued { mut request, memory }) = next.take() {
             let mut count = 1;
             while let Ok(queued) = queue.try_recv() {
-                if !absorb(&mut request, &queued.request) {
+                if !request.absorb(&queued.request) {
                     next = Some(queued);
                     break;
                 }

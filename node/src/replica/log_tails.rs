@@ -6,8 +6,7 @@ use std::{fs, io};
 
 use serde::de::DeserializeOwned;
 use sustain_gossip::replace_file;
-use sustain_log::internal::UnsavedTail;
-use sustain_log::{decode, encode};
+use sustain_log::{UnsavedTail, decode, encode};
 use sustain_proto::ServiceName;
 use sustain_store::Store;
 

@@ -6,13 +6,10 @@ use std::io;
 use std::sync::Arc;
 
 use sustain_gossip::Cluster;
-use sustain_gossip::internal::reproduce_from;
-use sustain_log::internal::{Approach, Mirror, with_pack_key};
-use sustain_log::{Base, Changes, CheckpointKey, Entry, Overlay};
+use sustain_log::{Approach, Base, Changes, CheckpointKey, Entry, Mirror, Overlay};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, PackRef, RegionName, ServiceName, chunk_bytes_at};
-use sustain_store::internal::{LoggedChunks, adopt_pack, offer_chunks, service_key, shrink_idle_cache};
-use sustain_store::{SnapshotReader, Store, error_chain};
+use sustain_store::{LoggedChunks, SnapshotReader, Store, error_chain};
 use sustain_vmdriver::REGION_RAM;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -22,7 +19,7 @@ use super::log::LogReplicas;
 use crate::limits;
 
 pub(crate) fn checkpoint_key(store: &Store, id: KeyId) -> Option<CheckpointKey> {
-    Some(with_pack_key(CheckpointKey::new(id, &store.log_secret(id)?), service_key(store, id)?))
+    Some(CheckpointKey::new(id, &store.log_secret(id)?).with_pack_key(store.service_key(id)?))
 }
 
 /// The snapshot at which a replay begins.
@@ -74,7 +71,7 @@ fn replay(
     let regions = reader.regions().to_vec();
     let stored = Held { term: start.term, seq: start.seq };
     let mirror = earlier.unwrap_or_else(|| Mirror::new(stored, &regions));
-    let offer = |chunks| offer_chunks(store, key, chunks).ok();
+    let offer = |chunks| store.offer_chunks(key, chunks).ok();
     let mut mirror =
         mirror.advance((stored, &regions), entries, &mut Stored { store, reader, key: None }, offer)?;
     if regions.iter().all(|region| region.name.as_str() != REGION_RAM) {
@@ -113,7 +110,7 @@ impl Replayer {
         let service = service.clone();
         let adopt = move || {
             let Some(file) = logs.complete_pack(&service, pack.id) else { return false };
-            let adopted = adopt_pack(&store, pack, &file);
+            let adopted = store.adopt_pack(pack, &file);
             if let Err(error) = &adopted {
                 tracing::warn!(%service, error = error_chain(error), "cannot use a pack of the log");
             }
@@ -152,13 +149,12 @@ impl Replayer {
 pub(crate) async fn run(cluster: Cluster, store: Store, logs: LogReplicas) {
     let replayer = Replayer { store: store.clone(), logs, replays: Arc::default() };
     let replays = replayer.replays.clone();
-    reproduce_from(
-        &cluster,
-        Box::new(move |service, snapshot, pack| Box::pin(replayer.clone().reach(service, snapshot, pack))),
-    );
+    cluster.reproduce_from(Box::new(move |service, snapshot, pack| {
+        Box::pin(replayer.clone().reach(service, snapshot, pack))
+    }));
     loop {
         sleep(limits::REPLAY_KEPT / 4).await;
         replays.lock().await.retain(|_, (_, expires)| *expires > Instant::now());
-        shrink_idle_cache(&store);
+        store.shrink_idle_cache();
     }
 }

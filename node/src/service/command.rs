@@ -10,7 +10,7 @@ use sustain_store::Store;
 use tokio::sync::oneshot;
 
 use super::output::Ports;
-use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::status::{DrillOutcome, Fate, Loss, ServiceStatus};
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{Addendum, Symptom};
@@ -55,7 +55,7 @@ pub(crate) enum Command {
     /// A task has found a problem.
     Problem(Symptom, String),
     /// Asks for the service's status.
-    Status { answer: oneshot::Sender<(ServiceStatus, ServiceHealth)> },
+    Status { answer: oneshot::Sender<ServiceStatus> },
     /// Asks for the facts that monitoring needs.
     Vitals { answer: oneshot::Sender<Vitals> },
 

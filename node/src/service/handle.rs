@@ -15,7 +15,7 @@ use super::command::{
 };
 use super::output::{NewestSnapshot, Target};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
-use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::status::{DrillOutcome, Fate, Loss, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
 use super::types::vitals::Vitals;
 use super::vm::VmCommand;
@@ -305,11 +305,6 @@ impl ServiceHandle {
     }
 
     pub(crate) async fn status(&self) -> Option<ServiceStatus> {
-        Some(self.report().await?.0)
-    }
-
-    /// The service's status and health at one instant.
-    pub(crate) async fn report(&self) -> Option<(ServiceStatus, ServiceHealth)> {
         self.ask(|answer| Command::Status { answer }).await
     }
 }

@@ -42,7 +42,9 @@ pub(crate) use proxy::{
 };
 pub use status::{
     Conflict, ConflictKind, DrillOutcome, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem,
-    RestoreProof, ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
+    RestoreProof, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
-pub(crate) use types::{Flag, Life, PulseBits, Symptom, VmSettings, application, vitals};
-pub(crate) use types::{hardware_of, requests, with_running_hardware};
+pub(crate) use types::{
+    Flag, Life, PulseBits, Symptom, VmSettings, application, hardware_of, requests, vitals,
+    with_running_hardware,
+};

@@ -13,6 +13,7 @@ use crate::logic::throttle::ThrottleCause;
 
 /// A service's status on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent keys of the status")]
 pub struct ServiceStatus {
     /// The service.
     pub service: ServiceName,
@@ -41,7 +42,7 @@ pub struct ServiceStatus {
     /// if this node fails before the next snapshot is durable. None if the VM runs elsewhere.
     pub snapshot_age_ms: Option<u64>,
     /// Whether a snapshot has been overdue for several intervals and the time of a slow one. The newest snapshot may
-    /// be durable all the while. Waiting on purpose, as [`ServiceHealth::pace`] reports it, does not count.
+    /// be durable all the while. Waiting on purpose, as [`ServiceStatus::pace`] reports it, does not count.
     #[serde(default)]
     pub snapshot_late: bool,
     /// Whether the guest is paused because its disk cannot be read or written. It resumes when the disk recovers.
@@ -69,15 +70,6 @@ pub struct ServiceStatus {
     /// The branches that were declared lost while this node was the primary, oldest first.
     #[serde(default)]
     pub losses: Vec<Loss>,
-}
-
-/// Further fields of a service's status. They are part of the same JSON object as [`ServiceStatus`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "independent keys of the status")]
-pub struct ServiceHealth {
-    /// The service.
-    pub service: ServiceName,
     /// The conflicts and rollbacks that wait for `snapctl resolve`, oldest first.
     #[serde(default)]
     pub conflicts: Vec<Conflict>,
@@ -136,7 +128,6 @@ pub struct ServiceHealth {
 
 /// The checkpoint log of a synchronous service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogStatus {
     /// The index of the last entry.
     pub last_index: u64,
@@ -178,7 +169,6 @@ impl Eq for LogStatus {}
 
 /// A voter of a checkpoint log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogVoter {
     /// The node's name.
     pub name: String,
@@ -192,7 +182,6 @@ pub struct LogVoter {
 
 /// What survives the loss of all nodes in the primary's failure domain, as the primary last reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SiteStatus {
     /// The primary's failure domain.
     pub domain: String,
@@ -231,7 +220,6 @@ impl std::fmt::Display for SiteStatus {
 
 /// The current pace of a service's snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SnapshotPace {
     /// The time between snapshots in milliseconds.
     pub interval_ms: u64,
@@ -241,7 +229,7 @@ pub struct SnapshotPace {
     pub lag_ms: Option<u64>,
 }
 
-impl ServiceHealth {
+impl ServiceStatus {
     /// Whether the VM gets different hardware at its next boot.
     #[must_use]
     pub fn needs_restart(&self) -> bool {
@@ -264,7 +252,6 @@ pub struct Problem {
 
 /// A node that has the service in its configuration and is not its primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Standby {
     /// The node's id.
     pub id: NodeId,
@@ -283,7 +270,6 @@ pub struct Standby {
 /// What a standby knows about its ability to restore the service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum RestoreProof {
     /// It has not tried a snapshot of the machine that runs now.
     Pending,
@@ -295,7 +281,6 @@ pub enum RestoreProof {
 
 /// A branch with writes that the running service lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Conflict {
     /// How it arose.
     pub kind: ConflictKind,
@@ -310,7 +295,6 @@ pub struct Conflict {
 /// How a [`Conflict`] arose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ConflictKind {
     /// Two primaries served clients.
     Conflict,
@@ -365,7 +349,7 @@ pub struct DrillReport {
     pub failure: Option<String>,
 }
 
-/// The result of a drill, with the fields that the released type lacks.
+/// The result of a drill, as its command prints it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DrillOutcome {
     /// The result.

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use sustain_gossip::internal::check_links;
-use sustain_gossip::{NodeKey, membership::Roster};
+use sustain_gossip::{NodeKey, check_links, membership::Roster};
+use sustain_proto::address::Address;
 use sustain_proto::join::Welcome;
 use sustain_proto::{Details, NodeId};
 use sustain_store::{Secret, Secrets, finish_file};
 
 use super::plan::HEADER;
-use crate::config::{Config, NodeConfig, NodeOptions, SecretError, save_secrets};
+use crate::config::{Config, NodeConfig, SecretError, save_secrets};
 use crate::replica::format::{Record, RecordFile};
 
 /// Why a new node's directory cannot be written.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinedError {
     /// The directory already holds a node.
     #[error("{path} already exists")]
@@ -58,8 +58,12 @@ pub struct NewNode {
     directory: PathBuf,
     /// The node's key.
     pub key: NodeKey,
-    /// Further keys for its configuration.
-    pub options: NodeOptions,
+    /// The configuration's key `addresses`.
+    pub addresses: Vec<Address>,
+    /// The configuration's key `behind-nat`.
+    pub behind_nat: bool,
+    /// The configuration's key `public-entry`.
+    pub public_entry: BTreeSet<NonZeroU16>,
     /// The addresses of the token with which it joins.
     pub token_addresses: Vec<SocketAddr>,
 }
@@ -89,7 +93,9 @@ impl NewNode {
         Ok(Self {
             directory: directory.to_owned(),
             key,
-            options: NodeOptions::default(),
+            addresses: Vec::new(),
+            behind_nat: false,
+            public_entry: BTreeSet::new(),
             token_addresses: Vec::new(),
         })
     }
@@ -132,7 +138,7 @@ impl NewNode {
             listen: listen.filter(|listen| *listen != welcome.details.address),
             ..Config::new(welcome.cluster, welcome.details.name.clone(), nodes_of(&roster))
         };
-        self.write_config(&config)
+        self.write_config(config)
     }
 
     /// Makes this node the only member of a new cluster with a new secret, and returns its configuration's path.
@@ -155,20 +161,22 @@ impl NewNode {
         record.write(&Record::upgraded()).map_err(failed)?;
         let Details { name, address, domain, priority } = details;
         let own = NodeConfig { name: name.clone(), id: self.key.node_id(), address, priority, domain };
-        self.write_config(&Config {
+        self.write_config(Config {
             secret_file: Some("cluster.secret".into()),
             listen: listen.filter(|listen| *listen != address),
             ..Config::new(cluster.to_owned(), name, vec![own])
         })
     }
 
-    fn write_config(&self, config: &Config) -> Result<PathBuf, JoinedError> {
+    fn write_config(&self, mut config: Config) -> Result<PathBuf, JoinedError> {
+        config.addresses.clone_from(&self.addresses);
+        config.behind_nat = self.behind_nat;
+        config.public_entry.clone_from(&self.public_entry);
         let path = self.directory.join("config.toml");
         let written = || {
-            let text = toml::to_string(config).map_err(io::Error::other)?;
-            let options = toml::to_string(&self.options).map_err(io::Error::other)?;
+            let text = toml::to_string(&config).map_err(io::Error::other)?;
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
-            file.write_all(format!("{HEADER}{options}{text}").as_bytes())?;
+            file.write_all(format!("{HEADER}{text}").as_bytes())?;
             finish_file(&file)?;
             fs::File::open(&self.directory)?.sync_all()
         };

@@ -1,13 +1,11 @@
 //! Plans a cluster: a key and a configuration for each node, to try locally or to copy to hosts.
 
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use sustain_gossip::NodeKey;
-use sustain_gossip::internal::check_links;
+use sustain_gossip::{NodeKey, check_links};
 use sustain_proto::ServiceName;
 use sustain_store::{Secret, Secrets};
 
@@ -52,7 +50,6 @@ pub struct ClusterPlan {
 
 /// Why a plan cannot be written.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PlanError {
     /// Too few or too many nodes.
     #[error("a cluster has 1 to {NODES_MAX} nodes, not {nodes}")]

@@ -3,7 +3,6 @@
 /// The bytes are neither UTF-8 nor UTF-16 with a byte order mark, or contain a null character.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8 text")]
-#[non_exhaustive]
 pub struct NotText {
     /// The first line with such bytes, counted from 1.
     pub line: usize,

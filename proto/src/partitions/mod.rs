@@ -13,7 +13,6 @@ pub const PARTITIONS_MAX: usize = 255;
 
 /// The format of a partition table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Scheme {
     /// A master boot record.
     Mbr,
@@ -23,7 +22,6 @@ pub enum Scheme {
 
 /// What the type of a partition says about booting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Purpose {
     /// An EFI system partition.
     EfiSystem,
@@ -35,7 +33,6 @@ pub enum Purpose {
 
 /// A partition. It may overlap others or extend past the end of the disk, but `offset + bytes` does not overflow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Partition {
     /// Its number in Linux: 1 for `vda1`. Logical partitions start at 5.
     pub number: u32,
@@ -51,7 +48,6 @@ pub struct Partition {
 
 /// A partition table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Table {
     /// Its format.
     pub scheme: Scheme,

@@ -18,7 +18,6 @@ const DEFINITIONS_TAG: u8 = 126;
 
 /// A request about one service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Call {
     /// Asks for the node's view, with the records that changed since the cursor.
     View(Cursor),
@@ -61,26 +60,20 @@ pub enum Call {
     /// Tells the format of the sender's checkpoint logs, which the node adopts if it is newer. The service is ignored.
     LogFormat(u16),
     /// Lists the sender's capabilities. The node enables those that the sender has enabled. The service is ignored.
-    #[doc(hidden)]
     Capabilities(CapabilityReport),
     /// Asks for the CPU that the node can give a guest. The service is ignored.
-    #[doc(hidden)]
     CpuModel {
         /// Whether the guest is emulated, instead of using KVM.
         is_emulated: bool,
     },
     /// Asks about the node's memory and disk, or drains it. The node defines the encoding, and ignores the service.
-    #[doc(hidden)]
     Hosting(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
     /// As `View`, and asks for what a view has no fields for.
-    #[doc(hidden)]
     AnnotatedView(Cursor),
     /// Opens a stream for a part of an upload into the guest, and is answered like [`Request::Connect`].
-    #[doc(hidden)]
     Input(InputPart),
     /// Announces that the sender is shutting down, and asks whether it may go. The reply is `Busy` while a service on
     /// the node needs the sender's vote. The service is ignored.
-    #[doc(hidden)]
     Leaving,
 }
 
@@ -125,7 +118,6 @@ fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Ve
 
 /// The answer to a [`Call`] on the control lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// The node's configuration has no such service.
     NoService,
@@ -155,26 +147,20 @@ pub enum Reply {
     /// To `LogFormat`: the format of the node's checkpoint logs afterwards.
     LogFormat(u16),
     /// To `Capabilities`: the node's capabilities afterwards.
-    #[doc(hidden)]
     Capabilities(CapabilityReport),
     /// To `CpuModel`: the name of the model with all of the node's features.
-    #[doc(hidden)]
     CpuModel(String),
     /// To `Hosting`.
-    #[doc(hidden)]
     Hosting(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
     /// To `AnnotatedView`: the view, and annotations whose encoding the node defines.
-    #[doc(hidden)]
     AnnotatedView(Box<View>, #[serde(deserialize_with = "control_bytes")] Vec<u8>),
     /// To `AnnotatedView`, in place of `NoService` if the node has a replica of the service's checkpoint log: the term
     /// and the index at which that ends.
-    #[doc(hidden)]
     LogEnd(Term, u64),
 }
 
 /// The first frame of a bidirectional stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AnyRequest {
     /// A request of wire version 4 or earlier.
     Request(Request),

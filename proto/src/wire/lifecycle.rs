@@ -7,7 +7,6 @@ use crate::{Held, Term, bounded};
 /// Whether a service runs, or which operator's command is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum PowerState {
     /// It is powered on.
     Running,

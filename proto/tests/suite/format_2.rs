@@ -139,8 +139,7 @@ proptest! {
 
 #[test]
 fn the_list_of_former_keys_is_frozen() {
-    use sustain_proto::KeyId;
-    use sustain_proto::internal::{FormerKey, former_keys, set_former_keys};
+    use sustain_proto::{FormerKey, KeyId, former_keys, set_former_keys};
     let keys = [
         FormerKey { key: KeyId::from_bytes([1; 8]), end: 300 },
         FormerKey { key: KeyId::from_bytes([2; 8]), end: 1 << 40 },

@@ -147,7 +147,7 @@ fn the_exchange_of_log_formats_is_frozen() {
 
 #[test]
 fn the_exchange_of_capabilities_is_frozen() {
-    use sustain_proto::internal::{Capability, CapabilityReport, CapabilitySet};
+    use sustain_proto::{Capability, CapabilityReport, CapabilitySet};
     let report =
         CapabilityReport::new(CapabilitySet::of_version_6(), [Capability::Lan].into_iter().collect());
     let request = AnyRequest::Call("upgrade".parse().unwrap(), Call::Capabilities(report.clone()));
@@ -174,7 +174,7 @@ fn the_question_about_a_host_is_frozen() {
 
 #[test]
 fn the_capabilities_of_version_7_are_frozen() {
-    use sustain_proto::internal::Capability;
+    use sustain_proto::Capability;
     let added = Capability::ALL.into_iter().filter(|capability| capability.since() == 7);
     let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
     frozen::assert_bytes("capability-7", &names);
@@ -182,7 +182,7 @@ fn the_capabilities_of_version_7_are_frozen() {
 
 #[test]
 fn the_calls_of_version_8_are_frozen() {
-    let part = sustain_proto::internal::InputPart { ticket: u64::MAX, offset: 1 << 40, bytes: 300 };
+    let part = sustain_proto::InputPart { ticket: u64::MAX, offset: 1 << 40, bytes: 300 };
     let calls = [Call::AnnotatedView(CURSOR), Call::Input(part)];
     let requests = calls.map(|call| AnyRequest::Call("mail".parse().unwrap(), call));
     let decode = |frame: &[u8]| AnyRequest::decode(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
@@ -196,7 +196,7 @@ fn the_calls_of_version_8_are_frozen() {
 
 #[test]
 fn the_capabilities_of_version_8_are_frozen() {
-    use sustain_proto::internal::Capability;
+    use sustain_proto::Capability;
     let added = Capability::ALL.into_iter().filter(|capability| capability.since() == 8);
     let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
     frozen::assert_bytes("capability-8", &names);

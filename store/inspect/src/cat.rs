@@ -17,7 +17,6 @@ const PIECE_BYTES: u64 = limits::AHEAD_CHUNKS * CHUNK_BYTES as u64;
 
 /// An error from [`cat`].
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CatError {
     /// The snapshot has no such region.
     #[error("snapshot {snapshot} has no region {region} (regions: {known})")]

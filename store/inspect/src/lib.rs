@@ -4,7 +4,6 @@
 //! Nothing here modifies a store. Every byte returned has been verified against its chunk id.
 
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub mod fuzzing;
 pub mod limits;
 
@@ -21,18 +20,12 @@ mod view;
 pub use cat::{CatError, cat};
 pub use diff::{
     DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare,
-    compare_disks,
+    compare_disks, files_at,
+};
+pub use ext4::InodeKind;
+pub use files::{
+    Content, Copied, CopyOptions, Disk, DiskError, FileError, FileInfo, FileSystem, Listing, Remark, Remarks,
+    Volume, copy, stream,
 };
 pub use mount::{Mount, MountError, Unmounted};
 pub use view::ChunkFault;
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::diff::files_at;
-    pub use crate::ext4::InodeKind;
-    pub use crate::files::{
-        Content, Copied, CopyOptions, Disk, DiskError, FileError, FileInfo, FileSystem, Listing, Remark,
-        Remarks, Volume, copy, stream,
-    };
-}

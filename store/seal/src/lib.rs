@@ -85,11 +85,10 @@ impl SealKey {
     }
 
     /// Decrypts the part of a message that begins at `offset`, and authenticates nothing. The caller must verify the
-    /// result in another way. This method may change in any release.
+    /// result in another way.
     ///
     /// The message is in counter mode, under the key and from the counter that RFC 8452, section 4, derives from its
     /// nonce and its tag.
-    #[doc(hidden)]
     pub fn peek(&self, nonce: [u8; NONCE_BYTES], mut tag: [u8; TAG_BYTES], offset: u32, part: &mut [u8]) {
         let mut key = [0; 32];
         // The first two blocks yield the key of the authenticator.

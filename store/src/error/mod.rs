@@ -37,7 +37,6 @@ pub enum ErrorKind {
 
 /// A low-level failure that any operation can encounter.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Fault {
     /// A system call failed.
     #[error("could not {doing} {}", path.display())]

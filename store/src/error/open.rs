@@ -6,7 +6,6 @@ use super::{ErrorKind, Fault};
 
 /// An error from opening a store.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum OpenError {
     /// There is no store at the path.
     #[error("there is no store at {}", path.display())]

@@ -8,7 +8,6 @@ use super::{ErrorKind, Fault};
 
 /// An error from looking up or reading a snapshot or a pack.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReadError {
     /// No such snapshot.
     #[error("there is no snapshot {selector} in this store")]

@@ -10,7 +10,6 @@ use crate::receive::import::ImportError;
 
 /// An error from an operation on fragments.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FragmentError {
     /// The fragment is not held.
     #[error("fragment {id} is not stored on this node")]

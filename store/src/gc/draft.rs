@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sustain_proto::internal::{former_keys, set_former_keys};
 use sustain_proto::limits::CAME_FROM_MAX;
-use sustain_proto::{Held, Manifest, PackRef, SnapshotId, SnapshotKind, StoreFormat, VersionedManifest};
+use sustain_proto::{
+    Held, Manifest, PackRef, SnapshotId, SnapshotKind, StoreFormat, VersionedManifest, former_keys,
+    set_former_keys,
+};
 
 use super::adoption::adopt_packs;
 use super::key_steps::Reencryption;

@@ -14,7 +14,6 @@ use crate::state::catalog::Catalog;
 
 /// What a rebase of a service would cost now, and what postponing it costs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RebaseEstimate {
     /// The deltas in the generation of the newest snapshot.
     pub deltas: u32,

@@ -10,8 +10,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{KeyId, ServiceName};
+use sustain_proto::{KeyId, ServiceName, needed_keys};
 
 use crate::error::{DiskContext, ErrorKind, Fault};
 use crate::format::secret::{Secret, TooManySecrets};
@@ -22,7 +21,6 @@ use crate::sys::layout::Layout;
 
 /// An error from changing a key.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ChangeKeyError {
     /// The keys are managed by a cluster.
     #[error("the store's keys are managed by its cluster and must be changed there")]

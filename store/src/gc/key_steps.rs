@@ -1,7 +1,7 @@
 //! Divides a key change into several rebases if a second copy of the service would not fit. Each of them re-encrypts
 //! the oldest packs, and frees their space for the next.
 
-use sustain_proto::internal::{Capability, former_keys};
+use sustain_proto::{Capability, former_keys};
 
 use super::space::retained_bytes;
 use crate::limits::{COMPACTION_SPACE_DIVISOR, KEY_STEP_BYTES_MIN, KEY_STEP_RESERVE_DIVISOR};

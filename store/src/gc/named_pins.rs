@@ -145,7 +145,6 @@ pub struct NamedPin {
 
 /// An error from setting or removing a pin.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PinError {
     /// Another snapshot has a pin with this name.
     #[error("pin {name} already exists for another snapshot")]

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{KeyId, SnapshotId};
+use sustain_proto::{KeyId, SnapshotId, needed_keys};
 
 use crate::error::ReadError;
 use crate::read::diff::differing;

@@ -16,7 +16,6 @@ use crate::state::keys::Keys;
 
 /// An error from using data received for an absent pack.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ForeignError {
     /// The supplied bytes do not contain the entire directory.
     #[error("the pack directory occupies the last {bytes} bytes of the pack")]

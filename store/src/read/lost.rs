@@ -1,10 +1,9 @@
-//! Finds the sectors of a snapshot that are [lost](sustain_proto::internal::LostChunks).
+//! Finds the sectors of a snapshot that are [lost](sustain_proto::LostChunks).
 
 use std::ops::Range;
 
-use sustain_proto::internal::{Loss, LostChunks, SECTOR_BYTES, markers};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{RegionName, chunk_bytes_at};
+use sustain_proto::{Loss, LostChunks, RegionName, SECTOR_BYTES, chunk_bytes_at, markers};
 
 use super::reader::SnapshotReader;
 use crate::error::ReadError;

@@ -5,8 +5,9 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sustain_proto::internal::LostChunks;
-use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
+use sustain_proto::{
+    ChunkId, LostChunks, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at,
+};
 
 use super::chunk_reader::{Chunks, Location, ReaderPool};
 use super::content::data_bytes;
@@ -132,7 +133,8 @@ impl SnapshotReader {
     }
 
     /// Whether the chunk at a position is in a local pack, and reading it decodes no other chunk.
-    pub(crate) fn is_read_alone(&self, region: &RegionName, position: u64) -> bool {
+    #[must_use]
+    pub fn is_read_alone(&self, region: &RegionName, position: u64) -> bool {
         let at = self.view.locate(region, position).ok().flatten();
         let found = at.and_then(|at| self.view.chunks().local_record(at));
         found.is_some_and(|(directory, record)| directory.is_read_alone(record))

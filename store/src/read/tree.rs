@@ -3,8 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use sustain_proto::internal::former_keys;
-use sustain_proto::{PackRef, PlacedChunk, RegionName};
+use sustain_proto::{PackRef, PlacedChunk, RegionName, former_keys};
 
 use super::foreign::decrypt_block;
 use super::supplied::Supplied;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{ManifestError, PackId, PackRef, SnapshotId, StoreFormat, VersionedManifest};
+use sustain_proto::{
+    ManifestError, PackId, PackRef, SnapshotId, StoreFormat, VersionedManifest, needed_keys,
+};
 
 use crate::error::{ErrorKind, Fault, ReadError};
 use crate::read::check::check_import;
@@ -18,7 +19,6 @@ use crate::state::keys::Keys;
 
 /// An error from receiving a pack or importing a snapshot.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ImportError {
     /// The bytes are not a valid manifest.
     #[error("invalid manifest")]

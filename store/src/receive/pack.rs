@@ -57,7 +57,7 @@ pub(crate) fn receive_pack(
     Ok(PackReceiver { catalog: catalog.clone(), expected, file, hasher: blake3::Hasher::new(), written: 0 })
 }
 
-/// Implements [`adopt_pack`](crate::internal::adopt_pack).
+/// Implements [`Store::adopt_pack`](crate::Store::adopt_pack).
 pub(crate) fn adopt_pack(catalog: &Arc<Catalog>, pack: PackRef, source: &Path) -> Result<(), ImportError> {
     let file = catalog.pack_store.link(pack, source)?;
     let directory = check_directory(&catalog.keys, pack.id, file.path(), file.file())?.map(Arc::new);

@@ -122,7 +122,7 @@ impl Sources<'_> {
     }
 }
 
-/// Implements [`reproduce_pack`](crate::internal::reproduce_pack).
+/// Implements [`Store::reproduce_pack`](crate::Store::reproduce_pack).
 pub(crate) fn reproduce_pack(
     catalog: &Arc<Catalog>,
     service: &ServiceName,

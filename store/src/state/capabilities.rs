@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sustain_proto::internal::{Capability, CapabilitySet};
+use sustain_proto::{Capability, CapabilitySet};
 
 use crate::sys::disk::Disk;
 

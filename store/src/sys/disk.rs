@@ -98,17 +98,15 @@ pub trait Disk: Debug + Send + Sync {
     /// Returns the process that holds a lock, if it can be determined.
     fn lock_holder(&self, path: &Path) -> Option<u32>;
 
-    /// Gives a file a further name, which must not exist. This method may change in any release.
+    /// Gives a file a further name, which must not exist.
     ///
     /// # Errors
     /// Any I/O error. Some file systems have no such links.
-    #[doc(hidden)]
     fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// The space that any user can still fill in a directory, if it is known. This method may change in any release.
-    #[doc(hidden)]
+    /// The space that any user can still fill in a directory, if it is known.
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
     }

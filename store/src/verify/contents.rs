@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{KeyId, PackId, PackPage, PackRef};
+use sustain_proto::{KeyId, PackId, PackPage, PackRef, needed_keys};
 
 use super::run::Run;
 use super::{Scope, VerifyError};

@@ -110,7 +110,6 @@ impl VerifyReport {
 
 /// An error that ended verification early. Damage is not an error; it is listed in the report.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum VerifyError {
     /// Verification was cancelled. Its progress has been saved.
     #[error("verification was cancelled")]

@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use sustain_proto::internal::{former_keys, set_former_keys};
 use sustain_proto::limits::{DELTA_CHUNKS_MAX, DELTA_PACKS_MAX, INDEX_ENTRIES_MAX, MANIFEST_PACKS_MAX};
 use sustain_proto::{
     ChunkId, ManifestV2, PackId, PackRef, Region, RegionIndex, RegionName, SnapshotIndex, chunk_bytes_at,
-    chunk_count,
+    chunk_count, former_keys, set_former_keys,
 };
 
 use super::base_table::BaseTable;

@@ -7,7 +7,6 @@ use crate::error::{ErrorKind, Fault, ReadError};
 
 /// An error from a push. Nothing of the push remains.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PushError {
     /// Another push of the service is in progress, or a rebase is being committed.
     #[error("another push of {service} is in progress, or a rebase is being committed")]

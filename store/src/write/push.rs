@@ -7,14 +7,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use sustain_proto::internal::LostChunks;
 use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
-    Manifest, ManifestError, NodeId, PackId, PackRef, Region, RegionName, ServiceName, SnapshotId,
-    SnapshotKind, Term, TermOrigin, VersionedManifest,
+    LostChunks, Manifest, ManifestError, NodeId, PackId, PackRef, Region, RegionName, ServiceName,
+    SnapshotId, SnapshotKind, Term, TermOrigin, VersionedManifest,
 };
 
-use super::Writer;
 use super::builder::{Builder, Built};
 use super::delta::{Caches, Parent};
 use super::error::PushError;
@@ -22,7 +20,7 @@ use super::ingest::{Spans, Tools};
 use super::request::{PushLineage, PushReport, PushRequest};
 use super::salvage::{Gaps, Salvage};
 use super::source::{ChunkSource, Given, RegionSource};
-use super::v1;
+use super::{Writer, v1};
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::loaded::{Absent, LoadedSnapshot, base_of, is_usable};
@@ -360,8 +358,12 @@ impl Push {
         Ok((snapshot, report))
     }
 
-    /// Implements [`offer_packs`](crate::internal::offer_packs).
-    pub(crate) fn adopt(&mut self, packs: &[(PackRef, PathBuf)]) -> Result<(), PushError> {
+    /// Lets the push find its chunks in files that [`Store::adopt_pack`](crate::Store::adopt_pack) could receive. The
+    /// snapshot lists those of the packs that it needs.
+    ///
+    /// # Errors
+    /// If the disk is full or fails.
+    pub fn offer_packs(&mut self, packs: &[(PackRef, PathBuf)]) -> Result<(), PushError> {
         let catalog = self.writer.catalog.clone();
         let mut usable = Vec::new();
         for (pack, source) in packs {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sustain_proto::{Cut, NodeId, PackId, PackRef, SnapshotId};
-use sustain_store::internal::use_snapshot;
 use sustain_store::{NoProgress, RebaseError, Store, limits};
 
 use crate::common::*;
@@ -94,8 +93,8 @@ fn a_snapshot_is_not_pruned_until_its_last_use_ends() {
     content.get_mut("ram").unwrap()[7] ^= 1;
     let delta = push(&primary, "mail", &content).snapshot;
     replicate(&primary, &replica, delta);
-    let takeover = use_snapshot(&replica, delta);
-    let drill = use_snapshot(&replica, delta);
+    let takeover = replica.use_snapshot(delta);
+    let drill = replica.use_snapshot(delta);
 
     primary.mark_durable(delta, 1).unwrap();
     primary.prepare_rebase(&service("mail"), None, &NoProgress).unwrap().commit(Duration::ZERO).unwrap();

@@ -4,10 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use sustain_proto::internal::{CapabilitySet, needed_keys};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{KeyId, SnapshotId};
-use sustain_store::internal::{enable_capabilities, prepare_thorough_rebase};
+use sustain_proto::{CapabilitySet, KeyId, SnapshotId, needed_keys};
 use sustain_store::{NoProgress, RebaseOptions, RebaseReport, Secret, Store};
 
 use crate::common::*;
@@ -37,7 +35,7 @@ impl Pair {
     fn new(capabilities: CapabilitySet) -> Self {
         let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let (disk, primary) = Small::with_store(directories[0].path(), 40 * MIB);
-        enable_capabilities(&primary, capabilities).unwrap();
+        primary.enable_capabilities(capabilities).unwrap();
         let replica = open(&directories[1]);
         let data = vec![0; PARTS * PART_BYTES];
         let mut pair =
@@ -206,7 +204,7 @@ fn a_collection_after_a_deletion_fits_while_a_key_changes() {
         for _ in 0..3 {
             pair.change();
             let options = RebaseOptions { is_followed: true, ..RebaseOptions::default() };
-            let prepared = prepare_thorough_rebase(&pair.primary, &service("mail"), options, &NoProgress);
+            let prepared = pair.primary.prepare_thorough_rebase(&service("mail"), options, &NoProgress);
             assert!(pair.disk.used_bytes() < pair.disk.bytes.load(SeqCst), "{free_mib} MiB do not suffice");
             prepared.unwrap().commit(Duration::ZERO).unwrap();
         }

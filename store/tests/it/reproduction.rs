@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use sustain_proto::SnapshotId;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_store::Store;
-use sustain_store::internal::{Reproduction, offer_chunks, reproduce_pack};
+use sustain_store::{Reproduction, Store};
 
 use crate::common::*;
 use crate::receive_groups::bytes_of;
@@ -18,7 +17,7 @@ fn reproduce(from: &Store, to: &Store, id: SnapshotId) -> f64 {
     for pack in from.packs_needed(id).unwrap().into_iter().filter(|pack| !to.has_pack(&pack.id)) {
         let original = bytes_of(from, pack.id);
         let directory = to.open_directory(pack, &original).unwrap();
-        let Reproduction { mut bytes, gaps } = reproduce_pack(to, &service("mail"), &directory).unwrap();
+        let Reproduction { mut bytes, gaps } = to.reproduce_pack(&service("mail"), &directory).unwrap();
         for gap in gaps {
             fetched += gap.len();
             bytes[gap.clone()].copy_from_slice(&original[gap]);
@@ -56,7 +55,7 @@ fn reproduces_deltas() {
             offered = [noise(round, CHUNK_BYTES), ram.clone()].concat();
         }
         let chunks = offered.chunks(CHUNK_BYTES).map(|chunk| Arc::new(chunk.to_vec())).collect();
-        let _offered = offer_chunks(&to, key, chunks).unwrap();
+        let _offered = to.offer_chunks(key, chunks).unwrap();
         let id = push(&from, "mail", &content).snapshot;
         let share = reproduce(&from, &to, id);
         assert!(if is_current { share < 0.02 } else { share > 0.9 }, "{share} in round {round}");

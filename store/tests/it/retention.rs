@@ -420,7 +420,7 @@ fn only_the_latest_removals_of_pins_are_remembered() {
     let (manifest, _) = store.manifest(id).unwrap();
     let position = sustain_proto::Held { term: manifest.term, seq: manifest.seq };
     let is_removed = |name| {
-        let removed = sustain_store::internal::removed_pins(&store, &service("mail")).unwrap();
+        let removed = store.removed_pins(&service("mail")).unwrap();
         removed.has_at(&pin_name(name), position)
     };
     for name in ["first", "last"] {

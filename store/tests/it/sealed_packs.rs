@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{PackRef, SnapshotId};
-use sustain_store::internal::{PackSealer, adopt_pack, is_read_alone, offer_packs, service_key};
-use sustain_store::{FileSource, PushReport, Store};
+use sustain_store::{FileSource, PackSealer, PushReport, Store};
 
 use crate::common::*;
 use crate::replication::{copy_pack, open};
@@ -16,7 +15,7 @@ const BYTES: usize = 32 * CHUNK_BYTES;
 
 /// Writes a pack of these chunks beside a store, as its log would.
 fn seal(store: &Store, parent: SnapshotId, directory: &Path, data: &[u8]) -> (PackRef, PathBuf) {
-    let key = service_key(store, manifest(store, parent).key).unwrap();
+    let key = store.service_key(manifest(store, parent).key).unwrap();
     let mut bytes = Vec::new();
     let mut sealer = PackSealer::begin(&key, 1, &mut bytes).unwrap();
     for chunk in data.chunks(CHUNK_BYTES) {
@@ -33,7 +32,7 @@ fn push_with(store: &Store, disk: &[u8], packs: &[(PackRef, PathBuf)]) -> PushRe
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, disk).unwrap();
     let mut push = begin(store, "mail").unwrap();
-    offer_packs(&mut push, packs).unwrap();
+    push.offer_packs(packs).unwrap();
     push.ingest(&region("disk"), &FileSource::open(file.path()).unwrap()).unwrap();
     push.commit().unwrap()
 }
@@ -52,8 +51,8 @@ fn a_push_and_a_replica_share_the_files_of_the_sealed_packs_that_the_snapshot_ne
     assert!(delta.bytes_new < used.0.bytes + 2 * CHUNK_BYTES as u64, "{delta:?}");
     assert!(!pack_file(from.path(), overwritten.0.id).exists());
 
-    adopt_pack(&to, used.0, &overwritten.1).unwrap_err();
-    adopt_pack(&to, used.0, &used.1).unwrap();
+    to.adopt_pack(used.0, &overwritten.1).unwrap_err();
+    to.adopt_pack(used.0, &used.1).unwrap();
     assert_eq!(used.1.metadata().unwrap().nlink(), 3);
     drop(log);
     delta.packs.iter().filter(|pack| **pack != used.0).for_each(|pack| copy_pack(&from, &to, pack.id));
@@ -113,7 +112,7 @@ fn a_read_of_an_uncompressed_chunk_needs_no_other_chunk_of_its_block() {
     flip(&pack_file(store.path(), delta.packs[0].id), CHUNK_BYTES + 100);
     let mut chunk = vec![0; CHUNK_BYTES];
     for position in [0, 2, 3] {
-        assert!(is_read_alone(&reader, &region("disk"), position));
+        assert!(reader.is_read_alone(&region("disk"), position));
         reader.read_chunk(&region("disk"), position, &mut chunk).unwrap();
         assert!(chunk == disk[position as usize * CHUNK_BYTES..][..CHUNK_BYTES]);
     }

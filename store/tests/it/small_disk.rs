@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
-use sustain_store::internal::prepare_thorough_rebase;
 use sustain_store::{KeySource, NoProgress, RebaseOptions, Store, StoreOptions};
 
 use crate::common::*;
@@ -148,7 +147,7 @@ fn a_collection_rewrites_a_retained_snapshot_only_if_that_fits() {
     store.pin(pinned, &"kept".parse().unwrap()).unwrap();
     push(&store, "mail", &regions(&[("disk", vec![0; 48 * MIB])]));
     let options = RebaseOptions::default();
-    let prepared = prepare_thorough_rebase(&store, &service("mail"), options, &NoProgress).unwrap();
+    let prepared = store.prepare_thorough_rebase(&service("mail"), options, &NoProgress).unwrap();
     assert!(disk.used_bytes() < disk.bytes.load(SeqCst), "the collection needs {} bytes", disk.used_bytes());
     prepared.commit(Duration::ZERO).unwrap();
     assert!(restore(&store, store.pins().unwrap()[0].snapshot.unwrap()) == kept);
@@ -165,7 +164,7 @@ fn a_collection_copies_only_what_the_fullest_replica_can_fetch() {
     push(&store, "mail", &regions(&[("disk", data)]));
     let copied_bytes = |replica_free_bytes| {
         let options = RebaseOptions { replica_free_bytes, ..RebaseOptions::default() };
-        let prepared = prepare_thorough_rebase(&store, &service("mail"), options, &NoProgress).unwrap();
+        let prepared = store.prepare_thorough_rebase(&service("mail"), options, &NoProgress).unwrap();
         prepared.preview().unwrap().bytes_rewritten
     };
     assert!(copied_bytes(None) > 8 * MIB as u64);

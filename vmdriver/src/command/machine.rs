@@ -117,7 +117,7 @@ impl Vm for CommandMachine {
             return Ok(());
         }
         let (directory, path) = (self.programs.snapshot_dir()?, marker(&self.programs)?);
-        let programs = self.programs.clone().with_ports(&spec.vm.forwards)?;
+        let programs = self.programs.clone().with_ports(&spec.forwards)?;
         programs.empty_state_dir()?;
         fs::remove_file(&path).map_err(|source| ProgramError::Folder { doing: "remove", path, source })?;
         let before = DirStamp::of(directory);

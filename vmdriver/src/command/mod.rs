@@ -28,11 +28,11 @@ pub(crate) use programs::remove_left_behind;
 use crate::driver::{CheckReport, PreparedVm, RestoreMode, Vm, VmDriver};
 use crate::error::{CheckError, StartError};
 use crate::limits;
-use crate::spec::{Accel, MachineSpec, VmSpec};
+use crate::spec::{Accel, MachineSpec};
 use crate::sys::host;
 use machine::{CommandMachine, PreparedMachine};
 use programs::Programs;
-use vm::{CommandVm, PreparedCommand};
+use vm::PreparedCommand;
 
 /// Configuration of the command driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,24 +61,20 @@ impl CommandDriver {
     }
 
     fn programs(&self, spec: &MachineSpec) -> Result<Programs, CheckError> {
-        let failed = |source| CheckError::Program { service: spec.vm.service.clone(), source };
-        Programs::find(&self.settings, &spec.vm.service).map_err(failed)
+        let failed = |source| CheckError::Program { service: spec.service.clone(), source };
+        Programs::find(&self.settings, &spec.service).map_err(failed)
     }
 
     /// Finds the service's programs, and sets up their directories and ports.
     fn set_up(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Programs, StartError> {
-        Ok(self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.vm.forwards)?)
+        Ok(self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.forwards)?)
     }
 }
 
 impl VmDriver for CommandDriver {
-    fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
-        self.check_machine(&spec.clone().into())
-    }
-
-    fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
+    fn check(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
         let programs = self.programs(spec)?;
-        let failed = |source| CheckError::Program { service: spec.vm.service.clone(), source };
+        let failed = |source| CheckError::Program { service: spec.service.clone(), source };
         // No directories are set up: a check must not touch those of a running service.
         let stdout = match programs.call(Verb::Check) {
             Some(call) => call.run(limits::COMMAND_CHECK_TIMEOUT).map_err(failed)?.stdout,
@@ -97,22 +93,12 @@ impl VmDriver for CommandDriver {
         })
     }
 
-    fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let programs = self.set_up(&spec.clone().into(), run_dir)?;
-        Ok(Box::new(CommandVm::start(programs, false)?))
-    }
-
-    fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let programs = self.set_up(&spec.clone().into(), run_dir)?;
-        Ok(Box::new(PreparedCommand::new(programs)?))
-    }
-
-    fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
+    fn start(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
         let programs = self.set_up(spec, run_dir)?;
         Ok(Box::new(CommandMachine::start(programs)?))
     }
 
-    fn prepare_machine(
+    fn prepare(
         &self,
         spec: &MachineSpec,
         run_dir: &Path,

@@ -1,12 +1,11 @@
 //! Locates a service's programs and builds their environments.
 
-use std::fs;
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::{fs, io};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use sustain_proto::ServiceName;
@@ -22,7 +21,6 @@ const CONTRACT_VERSION: &str = "1";
 
 /// The role of a program, which is also its file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum Verb {
     /// Checks whether the service can start on this host.
     Check,

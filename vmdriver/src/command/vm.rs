@@ -9,10 +9,8 @@ use super::agent::RunInGuest;
 use super::job::{Call, Finished, Job};
 use super::programs::{Programs, Verb};
 use super::regions::{self, DirStamp, DirTarget, RegionFile};
-use crate::driver::{
-    GuestAgent, PreparedVm, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, milliseconds,
-};
-use crate::error::{GuestError, ProgramError, SnapshotError, StartError, StopError};
+use crate::driver::{GuestAgent, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, milliseconds};
+use crate::error::{GuestError, ProgramError, SnapshotError, StopError};
 use crate::limits;
 use crate::spec::PortForward;
 
@@ -274,13 +272,9 @@ impl PreparedCommand {
     }
 }
 
-impl PreparedVm for PreparedCommand {
-    fn target(&self) -> &dyn RestoreTarget {
+impl PreparedCommand {
+    pub(super) fn target(&self) -> &dyn RestoreTarget {
         &self.target
-    }
-
-    fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
-        Ok(Box::new(CommandVm::restore(self.completed()?)?))
     }
 }
 

@@ -1,12 +1,11 @@
 //! The node's handle to a disk.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{self, File};
-use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use sustain_store::RegionSource;
 
@@ -310,8 +309,7 @@ impl Disk {
         self.sweep.is_some()
     }
 
-    /// The space that evictions could free at most. This method may change in any release.
-    #[doc(hidden)]
+    /// The space that evictions could free at most.
     #[must_use]
     pub fn cached_bytes(&self) -> u64 {
         let image = self.image.as_ref().filter(|image| image.is_disposable);
@@ -320,11 +318,10 @@ impl Disk {
 
     /// Frees about `bytes` of what a stored snapshot has, and reads that from `stored` from now on. That source must
     /// have the last committed state except in the `unsaved` ranges, and may move only to later snapshots. Returns
-    /// the bytes that are then freed in the background. This method may change in any release.
+    /// the bytes that are then freed in the background.
     ///
     /// # Errors
     /// If the disk's files cannot be read, or its server does not respond.
-    #[doc(hidden)]
     pub fn evict(
         &mut self,
         stored: Arc<dyn BlockSource>,

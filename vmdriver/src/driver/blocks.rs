@@ -34,9 +34,7 @@ pub trait BlockSource: Send + Sync {
         chunk
     }
 
-    /// Whether a chunk is read so quickly that a copy on this host's disk is not worth its space. This method may
-    /// change in any release.
-    #[doc(hidden)]
+    /// Whether a chunk is read so quickly that a copy on this host's disk is not worth its space.
     fn is_quick(&self, _chunk: u64) -> bool {
         false
     }

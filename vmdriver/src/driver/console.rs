@@ -22,7 +22,6 @@ pub trait Console: Send + Sync {
 
 /// The result of [`Console::read`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct ConsoleOutput {
     /// The offset of the first byte. The next read continues at this offset plus the number of bytes.
     pub offset: u64,

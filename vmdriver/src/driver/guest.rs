@@ -53,12 +53,10 @@ pub trait GuestAgent: Send + Sync {
         Err(GuestError::Unsupported)
     }
 
-    /// Makes the guest write its cache back to its disk, without running a program there. This method may change in
-    /// any release.
+    /// Makes the guest write its cache back to its disk, without running a program there.
     ///
     /// # Errors
     /// If the agent cannot freeze the guest's file systems.
-    #[doc(hidden)]
     fn flush(&self) -> Result<(), GuestError> {
         Err(GuestError::Unsupported)
     }
@@ -91,7 +89,6 @@ pub trait GuestProgram: Send {
 
 /// The result of [`GuestProgram::read`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct ProgramOutput {
     /// The next bytes of standard output.
     pub stdout: Vec<u8>,

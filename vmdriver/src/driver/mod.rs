@@ -21,13 +21,15 @@ use sustain_store::{RegionSource, RestoreTarget};
 
 use crate::error::{CheckError, ControlError, ExitReport, GuestError, SnapshotError, StartError, StopError};
 use crate::gateway::Gateway;
-use crate::spec::{Accel, MachineSpec, PortForward, VmSpec};
+use crate::spec::{Accel, MachineSpec, PortForward};
 
 pub(crate) use blocks::chunk_bytes;
 pub use blocks::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 pub use console::{Console, ConsoleOutput};
-pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
-pub use guest::{GuestProgram, PortReader, ProgramOutput};
+pub use guest::{
+    ChannelEnd, GuestAgent, GuestCommand, GuestExit, GuestProgram, PortReader, ProgramOutput, WakeReport,
+    WakeStep,
+};
 pub(crate) use guest::{PROGRAM_GRACE, shell_status};
 pub use power::{Hardware, KernelState, Power, RestoreMode, requested_hardware};
 pub use proof::{Installation, Proof, SavedRegions};
@@ -58,18 +60,18 @@ pub trait VmDriver: Send + Sync {
     ///
     /// # Errors
     /// Names the unmet requirement.
-    fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError>;
+    fn check(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError>;
 
     /// Boots a VM, with its console log in `run_dir`. The VM is killed when the handle is dropped or this process
-    /// dies.
+    /// dies. A guest that powers off leaves a VM with [`Power::Off`].
     ///
     /// # Errors
     /// If the spec is invalid, the host lacks a requirement, or the VM fails to start.
-    fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError>;
+    fn start(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError>;
 
     /// The regions that a restored VM loads on demand, through [`PreparedVm::set_disk`] and
     /// [`PreparedVm::set_iso`]. None by default.
-    fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {
+    fn lazy_regions(&self, spec: &MachineSpec) -> Vec<RegionName> {
         let _ = spec;
         Vec::new()
     }
@@ -80,44 +82,17 @@ pub trait VmDriver: Send + Sync {
     }
 
     /// Creates the files that a snapshot is restored into, and starts as much of the VM as possible while they are
-    /// filled. [`PreparedVm::resume`] completes the restore; dropping the handle aborts it.
+    /// filled. [`PreparedVm::resume`] completes the restore; dropping the handle aborts it. The hardware is the
+    /// snapshot's, whatever the spec says.
     ///
     /// # Errors
     /// As for [`VmDriver::start`].
-    fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError>;
-
-    /// Like [`VmDriver::check`]. For a self-contained VM, missing files are only a [`CheckReport::boot_problem`].
-    ///
-    /// # Errors
-    /// Names the unmet requirement.
-    fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
-        self.check(&spec.vm)
-    }
-
-    /// Like [`VmDriver::start`], but a guest that powers off leaves a VM with [`Power::Off`] instead of exiting.
-    ///
-    /// # Errors
-    /// As for [`VmDriver::start`].
-    fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        self.start(&spec.vm, run_dir)
-    }
-
-    /// Like [`VmDriver::prepare`], but the hardware is the snapshot's, whatever the spec says, and the VM has power
-    /// states as with [`VmDriver::start_machine`].
-    ///
-    /// # Errors
-    /// As for [`VmDriver::start`].
-    fn prepare_machine(
+    fn prepare(
         &self,
         spec: &MachineSpec,
         run_dir: &Path,
         mode: RestoreMode,
-    ) -> Result<Box<dyn PreparedVm>, StartError> {
-        match mode {
-            RestoreMode::AsSaved => self.prepare(&spec.vm, run_dir),
-            RestoreMode::PoweredOff => Err(StartError::Unsupported { what: "restore only a disk" }),
-        }
-    }
+    ) -> Result<Box<dyn PreparedVm>, StartError>;
 
     /// Checks, without starting a process, that the host has room for a VM with `memory_bytes`, of which `held_bytes`
     /// are allocated already.
@@ -130,15 +105,12 @@ pub trait VmDriver: Send + Sync {
     }
 
     /// The memory that a VM and its snapshots need on this host, or 0 if that is unknown.
-    #[doc(hidden)]
     fn memory_needed(&self, _spec: &MachineSpec) -> u64 {
         0
     }
 
     /// Shows whether this host can restore a snapshot, without running its guest. The result is `earlier` if neither
-    /// the saved machine nor the host's programs have changed since. A driver without such a test returns `None`. This
-    /// method may change in any release.
-    #[doc(hidden)]
+    /// the saved machine nor the host's programs have changed since. A driver without such a test returns `None`.
     fn prove(
         &self,
         _spec: &MachineSpec,
@@ -188,8 +160,7 @@ pub trait PreparedVm: Send + Sync {
     }
 
     /// Lets [`PreparedVm::resume`] return a VM that awaits its boot, if this host cannot resume a memory that the
-    /// snapshot calls optional. This method may change in any release.
-    #[doc(hidden)]
+    /// snapshot calls optional.
     fn allow_boot(&mut self) {}
 
     /// Resumes the VM from the snapshot, after the store has filled all regions.
@@ -228,11 +199,10 @@ pub trait Vm: Send {
 
     /// Takes a *cut*: a snapshot of the disk at one instant, without a pause, that a restore treats like a power cut.
     /// With `memory_bytes`, it also carries about that much of the memory that is not stored yet, which makes a later
-    /// [`Vm::snapshot`] small. This method may change in any release.
+    /// [`Vm::snapshot`] small.
     ///
     /// # Errors
     /// As for [`Vm::snapshot`].
-    #[doc(hidden)]
     fn cut(
         &mut self,
         scope: SnapshotScope,
@@ -243,25 +213,22 @@ pub trait Vm: Send {
     }
 
     /// The disk's writes after the last committed cut, if the driver streams them. Whoever takes any must pass them to
-    /// the log that the VM's later sinks continue. This method may change in any release.
-    #[doc(hidden)]
+    /// the log that the VM's later sinks continue.
     fn write_source(&self) -> Option<Arc<dyn WriteSource>> {
         None
     }
 
-    /// The space on this host that [`Vm::evict_disk`] could free at most. This method may change in any release.
-    #[doc(hidden)]
+    /// The space on this host that [`Vm::evict_disk`] could free at most.
     fn cached_disk_bytes(&self) -> u64 {
         0
     }
 
     /// Frees about `bytes` of the disk's blocks, which are read from `stored` from now on. That source must have the
     /// last committed state except in the `unsaved` ranges, and may move only to later snapshots. Returns the bytes
-    /// that will be freed. This method may change in any release.
+    /// that will be freed.
     ///
     /// # Errors
     /// If the disk's files or its server fail.
-    #[doc(hidden)]
     fn evict_disk(
         &mut self,
         _stored: Arc<dyn BlockSource>,
@@ -272,31 +239,26 @@ pub trait Vm: Send {
     }
 
     /// The memory that cuts have yet to carry, if that is known. It includes the latest writes if it is at most
-    /// `few_bytes`. This method may change in any release.
-    #[doc(hidden)]
+    /// `few_bytes`.
     fn unsent_memory_bytes(&mut self, _few_bytes: u64) -> Option<u64> {
         Some(0)
     }
 
-    /// Whether the VM is off only because it was restored from a cut. This method may change in any release.
-    #[doc(hidden)]
+    /// Whether the VM is off only because it was restored from a cut.
     fn awaits_boot(&self) -> bool {
         false
     }
 
     /// Whether the VM's snapshots say that a host which cannot resume their memory may boot their disk instead. A
-    /// restored VM begins with the answer of its snapshot. This method may change in any release.
-    #[doc(hidden)]
+    /// restored VM begins with the answer of its snapshot.
     fn is_memory_optional(&self) -> bool {
         false
     }
 
-    /// Sets what the next snapshots say about that. This method may change in any release.
-    #[doc(hidden)]
+    /// Sets what the next snapshots say about that.
     fn set_memory_optional(&mut self, _is_optional: bool) {}
 
-    /// The arguments with which a self-contained VM's kernel has last booted. This method may change in any release.
-    #[doc(hidden)]
+    /// The arguments with which a self-contained VM's kernel has last booted.
     fn kernel_args(&self) -> Option<String> {
         None
     }
@@ -318,8 +280,7 @@ pub trait Vm: Send {
         None
     }
 
-    /// The brakes of a VM that is powered on, if its driver has any. This method may change in any release.
-    #[doc(hidden)]
+    /// The brakes of a VM that is powered on, if its driver has any.
     fn brakes(&mut self) -> Option<&mut dyn brakes::Brakes> {
         None
     }
@@ -336,24 +297,20 @@ pub trait Vm: Send {
         None
     }
 
-    /// Returns a reader for the channel that waits while a snapshot captures the VM. This method may change in any
-    /// release.
-    #[doc(hidden)]
+    /// Returns a reader for the channel that waits while a snapshot captures the VM.
     fn channel_reader(&self) -> Option<PortReader> {
         None
     }
 
-    /// Reports panics and reboots, as of the last call of [`Vm::state`]. This method may change in any release.
-    #[doc(hidden)]
+    /// Reports panics and reboots, as of the last call of [`Vm::state`].
     fn kernel_state(&self) -> KernelState {
         KernelState::default()
     }
 
-    /// Gives a self-contained VM that is powered off this cloud-init seed. This method may change in any release.
+    /// Gives a self-contained VM that is powered off this cloud-init seed.
     ///
     /// # Errors
     /// If the VM is of another kind or runs, or the seed cannot be written. The previous seed then remains.
-    #[doc(hidden)]
     fn replace_seed(&mut self, _image: &[u8]) -> Result<(), StartError> {
         Err(StartError::Unsupported { what: "use a cloud-init seed" })
     }
@@ -505,9 +462,7 @@ pub trait SnapshotSink {
         self.region(name, source, None)
     }
 
-    /// Receives the ranges of a stored region that the guest has recently read, and probably has in its memory. This
-    /// method may change in any release.
-    #[doc(hidden)]
+    /// Receives the ranges of a stored region that the guest has recently read, and probably has in its memory.
     fn guest_reads(&mut self, _name: &RegionName, _source: &dyn RegionSource, _ranges: &[Range<u64>]) {}
 
     /// Whether the changes of the disk suffice even for [`SnapshotScope::Whole`]. All of the disk is then readable.
@@ -516,19 +471,16 @@ pub trait SnapshotSink {
     }
 
     /// Whether the sink continues a log that has the writes from [`Vm::write_source`], and therefore accepts
-    /// [`SnapshotSink::writes`]. This method may change in any release.
-    #[doc(hidden)]
+    /// [`SnapshotSink::writes`].
     fn takes_writes(&self) -> bool {
         false
     }
 
     /// Receives the rest of a disk's stream of writes, instead of a call of [`SnapshotSink::region`]. The changed
-    /// ranges of `frozen` are offered again until it is told that they are stored. This method may change in any
-    /// release.
+    /// ranges of `frozen` are offered again until it is told that they are stored.
     ///
     /// # Errors
     /// Any error fails the snapshot.
-    #[doc(hidden)]
     fn writes(
         &mut self,
         _name: &RegionName,

@@ -6,7 +6,6 @@ use crate::spec::{Accel, Firmware, MachineSpec};
 
 /// Whether a VM is powered on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Power {
     /// The guest is executing, or briefly paused.
     On,
@@ -16,7 +15,6 @@ pub enum Power {
 
 /// How much of a snapshot is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RestoreMode {
     /// Everything: the VM continues in the power state that it was saved in.
     AsSaved,
@@ -26,7 +24,6 @@ pub enum RestoreMode {
 
 /// The hardware of a VM. It differs from the spec if that has changed since the VM was last powered on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Hardware {
     /// Bytes of guest memory.
     pub memory_bytes: u64,
@@ -50,11 +47,11 @@ pub struct Hardware {
 #[must_use]
 pub fn requested_hardware(spec: &MachineSpec) -> Hardware {
     Hardware {
-        memory_bytes: spec.vm.memory_bytes,
-        cpus: spec.vm.cpus,
-        cpu: spec.vm.cpu.clone(),
-        machine: spec.vm.machine.clone(),
-        accel: spec.vm.accel,
+        memory_bytes: spec.memory_bytes,
+        cpus: spec.cpus,
+        cpu: spec.cpu.clone(),
+        machine: spec.machine.clone(),
+        accel: spec.accel,
         firmware: spec.firmware,
         disk_bytes: spec.disk_bytes,
         has_iso: spec.iso.is_some(),

@@ -8,7 +8,6 @@ use crate::spec::SpecError;
 
 /// Why a VM did not carry out a command.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ControlError {
     /// The driver lacks the operation.
     #[error("this service's driver cannot {what}")]

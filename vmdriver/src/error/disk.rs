@@ -7,7 +7,6 @@ use super::ErrorKind;
 
 /// A failure of a guest's disk.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DiskError {
     /// The image cannot be opened or converted.
     #[error("cannot use the disk image {}", path.display())]
@@ -103,7 +102,6 @@ impl DiskError {
 
 /// Why an image cannot be used as a service's disk.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ImageError {
     /// The image cannot be read.
     #[error("cannot read the disk image {}", path.display())]

@@ -8,7 +8,6 @@ use super::ErrorKind;
 
 /// Why a guest program did not run to completion.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum GuestError {
     /// The driver cannot run programs in its guests.
     #[error("this VM's driver cannot run programs in the guest")]

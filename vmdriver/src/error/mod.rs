@@ -23,7 +23,6 @@ pub use qmp::QmpError;
 
 /// The category of an error, which determines exit codes and hints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// The spec is invalid on any host.
     Invalid,
@@ -45,7 +44,6 @@ pub enum ErrorKind {
 
 /// Why a VM cannot start on this host.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CheckError {
     /// The spec is invalid.
     #[error("invalid VM configuration for service {service}")]
@@ -166,7 +164,6 @@ pub enum CheckError {
 
 /// Why a VM did not boot or resume from a snapshot.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// A preliminary check failed.
     #[error(transparent)]
@@ -282,7 +279,6 @@ pub enum StartError {
 
 /// Why a snapshot failed. The VM keeps running unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SnapshotError {
     /// The VM has exited.
     #[error("QEMU exited while {doing}: {report}")]
@@ -374,7 +370,6 @@ pub enum SnapshotError {
 
 /// Why a VM could not be stopped.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StopError {
     /// The process cannot be killed, or does not exit.
     #[error("cannot kill QEMU's process {pid}")]

@@ -8,7 +8,6 @@ use super::{ErrorKind, ExitReport};
 
 /// A failure of a user-supplied program.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ProgramError {
     /// A required program is missing.
     #[error("program {} is missing or not executable", path.display())]

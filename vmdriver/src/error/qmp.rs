@@ -5,7 +5,6 @@ use std::time::Duration;
 
 /// Why a QMP command failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum QmpError {
     /// QEMU closed the connection: it has exited or is exiting.
     #[error("QEMU closed its control connection")]

@@ -48,11 +48,10 @@ impl ChannelLink {
         Self::start_with(end, None, input)
     }
 
-    /// Like [`ChannelLink::start`], with the VM's reader. This function may change in any release.
+    /// Like [`ChannelLink::start`], with the VM's reader.
     ///
     /// # Errors
     /// If a thread cannot be started.
-    #[doc(hidden)]
     pub fn start_with(
         end: ChannelEnd,
         reader: Option<PortReader>,

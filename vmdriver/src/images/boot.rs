@@ -15,7 +15,6 @@ const ISO_BLOCK_BYTES: u64 = 2_048;
 
 /// The firmware for which a medium has a boot loader. A blank or data disk has neither.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BootSupport {
     /// It has boot code for a PC BIOS.
     pub bios: bool,

@@ -10,7 +10,6 @@ use crate::error::ImageError;
 
 /// Why a file cannot become a service's disk or installation medium.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ImportError {
     /// The image is unreadable, encrypted, or not a whole disk by itself.
     #[error(transparent)]

@@ -36,7 +36,6 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 const CHECK_FOUND_LEAKS: i32 = 3;
 
 /// Where an image comes from.
-#[non_exhaustive]
 pub enum Source<'a> {
     /// A regular file or block device. The import changes its position.
     File(&'a File),
@@ -53,7 +52,6 @@ pub trait SparseRead: Read {
 }
 
 /// The settings of an import.
-#[non_exhaustive]
 pub struct Import<'a> {
     /// The source's name in messages.
     pub name: &'a Path,
@@ -83,7 +81,6 @@ impl<'a> Import<'a> {
 
 /// The result of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Imported {
     /// The format of the source, after decompression.
     pub kind: FileKind,

@@ -6,7 +6,6 @@ mod cloud_init;
 mod decompress;
 mod error;
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub mod fuzzing;
 mod import;
 pub(crate) mod in_use;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
-use sustain_gateway::internal::limit_input;
 
 use super::chassis::Chassis;
 use super::launch::Machine;
@@ -148,7 +147,7 @@ impl Braking {
             ration_reads(chassis.disk.as_ref(), brake.read_bytes);
         }
         if let Some(gateway) = chassis.gateway() {
-            gateway.quietly(|router| limit_input(router, brake.input_bytes));
+            gateway.quietly(|router| router.limit_input(brake.input_bytes));
         }
     }
 

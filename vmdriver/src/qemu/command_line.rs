@@ -93,12 +93,12 @@ impl Blueprint {
     /// Describes the machine, without QEMU's version and the CPU features.
     pub(crate) fn description(&self) -> MachineDescription {
         MachineDescription {
-            machine: self.spec.vm.machine.clone(),
-            cpu: self.spec.vm.cpu.clone(),
+            machine: self.spec.machine.clone(),
+            cpu: self.spec.cpu.clone(),
             accel: self.accel.as_str().to_owned(),
-            cpus: self.spec.vm.cpus,
-            memory_bytes: self.spec.vm.memory_bytes,
-            kernel_args: self.carried.as_ref().map(|_| self.spec.vm.kernel_args.clone()),
+            cpus: self.spec.cpus,
+            memory_bytes: self.spec.memory_bytes,
+            kernel_args: self.carried.as_ref().map(|_| self.spec.kernel_args.clone()),
             has_drive: self.carried.as_ref().is_some_and(|carried| carried.has_drive),
             has_scsi_drive: self.has_scsi_drive(),
             has_panic_device: self.spec.has_panic_device,
@@ -109,10 +109,7 @@ impl Blueprint {
     /// What the user network does for the guest. Without outbound access its DHCP server names no router and no DNS
     /// server, so a guest's attempts to connect fail at once. IPv6 would still advertise both, and each would time out.
     pub(crate) const fn uplink(&self) -> Uplink {
-        Uplink {
-            is_outbound: self.spec.vm.outbound,
-            has_ipv6: self.carried.is_none() || self.spec.vm.outbound,
-        }
+        Uplink { is_outbound: self.spec.outbound, has_ipv6: self.carried.is_none() || self.spec.outbound }
     }
 
     /// Whether there is an optical drive on SCSI. QEMU 7.2 hangs if it is paused while UEFI reads from one on SATA.
@@ -139,7 +136,7 @@ pub(crate) fn arguments(
     let mut line = Arguments::default();
     // Shown in process listings.
     let prefix = if blueprint.is_proof { "sustain-proof" } else { "sustain" };
-    line.option("-name", format!("{prefix}:{}", spec.vm.service));
+    line.option("-name", format!("{prefix}:{}", spec.service));
     if qemu.names_threads {
         line.option("-name", NAMED_THREADS);
     }
@@ -151,13 +148,13 @@ pub(crate) fn arguments(
     board(&mut line, blueprint, qemu);
     line.option("-accel", accelerator(blueprint, qemu));
     line.option("-cpu", cpu);
-    line.option("-smp", spec.vm.cpus.to_string());
-    line.option("-m", format!("{}M", spec.vm.memory_bytes >> 20));
+    line.option("-smp", spec.cpus.to_string());
+    line.option("-m", format!("{}M", spec.memory_bytes >> 20));
     line.option(
         "-object",
         format!(
             "memory-backend-file,id={MEMORY_ID},size={}M,share=on,mem-path=/proc/self/fd/0",
-            spec.vm.memory_bytes >> 20
+            spec.memory_bytes >> 20
         ),
     );
     kernel(&mut line, blueprint);
@@ -198,7 +195,7 @@ fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
     // Saved states omit the description and configuration sections; see `device_state`.
     let mut machine = format!(
         "{},memory-backend={MEMORY_ID},pflash0={FIRMWARE_ID},suppress-vmdesc=on",
-        blueprint.spec.vm.machine
+        blueprint.spec.machine
     );
     if let Some(path) = blueprint.carried_path(BootFile::Variables) {
         machine += ",pflash1=variables0";
@@ -221,14 +218,14 @@ fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
 fn kernel(line: &mut Arguments, blueprint: &Blueprint) {
     let (kernel, initramfs) = match blueprint.carried {
         Some(_) => (blueprint.carried_path(BootFile::Kernel), blueprint.carried_path(BootFile::Initramfs)),
-        None => (blueprint.spec.vm.kernel.clone(), blueprint.spec.vm.initramfs.clone()),
+        None => (blueprint.spec.kernel.clone(), blueprint.spec.initramfs.clone()),
     };
     if let Some(kernel) = kernel {
         line.option("-kernel", kernel);
         if let Some(initramfs) = initramfs {
             line.option("-initrd", initramfs);
         }
-        line.option("-append", &blueprint.spec.vm.kernel_args);
+        line.option("-append", &blueprint.spec.kernel_args);
     }
 }
 
@@ -286,7 +283,7 @@ fn file_backend(id: &str, path: &Path, read_only: bool) -> String {
 
 /// Each emulated CPU gets a thread of its own, unless this QEMU cannot safely run several at the same time.
 fn accelerator(blueprint: &Blueprint, qemu: &QemuFeatures) -> String {
-    let must_share_thread = blueprint.spec.vm.cpus > 1 && !qemu.has_parallel_emulation;
+    let must_share_thread = blueprint.spec.cpus > 1 && !qemu.has_parallel_emulation;
     let thread = if must_share_thread { "single" } else { "multi" };
     match blueprint.accel {
         Accel::Kvm => "kvm".to_owned(),
@@ -298,12 +295,12 @@ fn accelerator(blueprint: &Blueprint, qemu: &QemuFeatures) -> String {
 /// forwards, but cannot reach the host or anything beyond it.
 fn network(blueprint: &Blueprint) -> String {
     let spec = &blueprint.spec;
-    let mut text = format!("user,id={NETWORK_ID},restrict={}", if spec.vm.outbound { "off" } else { "on" });
+    let mut text = format!("user,id={NETWORK_ID},restrict={}", if spec.outbound { "off" } else { "on" });
     if !blueprint.uplink().has_ipv6 {
         text += ",ipv6=off";
     }
     if spec.lan_mac.is_none() {
-        for forward in &spec.vm.forwards {
+        for forward in &spec.forwards {
             text += &format!(",hostfwd={}", forward_rule(forward));
         }
     }
@@ -358,14 +355,14 @@ mod tests {
     use sustain_proto::ServiceName;
 
     use super::*;
-    use crate::spec::plain_machine;
+    use crate::spec::MachineSpec;
 
     fn spec() -> MachineSpec {
-        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
-        spec.vm.kernel = Some("/guest/vm,linuz".into());
-        spec.vm.initramfs = Some("/guest/init ramfs".into());
-        spec.vm.kernel_args = "console=ttyS0 quiet".into();
-        spec.vm.forwards = vec![
+        let mut spec = MachineSpec::new(ServiceName::new("mail").unwrap());
+        spec.kernel = Some("/guest/vm,linuz".into());
+        spec.initramfs = Some("/guest/init ramfs".into());
+        spec.kernel_args = "console=ttyS0 quiet".into();
+        spec.forwards = vec![
             PortForward { host: "127.0.0.1:0".parse().unwrap(), guest_port: 8080 },
             PortForward { host: "0.0.0.0:2525".parse().unwrap(), guest_port: 25 },
         ];
@@ -435,7 +432,7 @@ mod tests {
     #[test]
     fn several_emulated_cpus_share_a_thread_unless_qemu_runs_them_safely_in_parallel() {
         let mut blueprint = blueprint(Accel::Tcg);
-        blueprint.spec.vm.cpus = 2;
+        blueprint.spec.cpus = 2;
         assert_eq!(accelerator(&blueprint, &qemu()), "tcg,thread=single,tb-size=128");
         let recent = QemuFeatures { has_parallel_emulation: true, ..qemu() };
         assert_eq!(accelerator(&blueprint, &recent), "tcg,thread=multi,tb-size=128");
@@ -456,7 +453,7 @@ mod tests {
     fn outbound_connections_are_blocked_by_default() {
         let mut blueprint = blueprint(Accel::Tcg);
         assert!(network(&blueprint).starts_with("user,id=net0,restrict=on,"));
-        blueprint.spec.vm.outbound = true;
+        blueprint.spec.outbound = true;
         assert!(network(&blueprint).starts_with("user,id=net0,restrict=off,"));
     }
 

@@ -203,14 +203,14 @@ impl MachineDescription {
     /// The spec, with this machine's hardware.
     pub(crate) fn applied_to(&self, spec: &MachineSpec) -> MachineSpec {
         let mut spec = spec.clone();
-        spec.vm.machine.clone_from(&self.machine);
-        spec.vm.cpu.clone_from(&self.cpu);
-        spec.vm.cpus = self.cpus;
+        spec.machine.clone_from(&self.machine);
+        spec.cpu.clone_from(&self.cpu);
+        spec.cpus = self.cpus;
         spec.has_panic_device = self.has_panic_device;
         spec.allows_scsi_drive = self.has_scsi_drive;
-        spec.vm.memory_bytes = self.memory_bytes;
+        spec.memory_bytes = self.memory_bytes;
         if let Some(kernel_args) = &self.kernel_args {
-            spec.vm.kernel_args.clone_from(kernel_args);
+            spec.kernel_args.clone_from(kernel_args);
         }
         spec
     }

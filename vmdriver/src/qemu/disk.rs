@@ -34,11 +34,11 @@ pub(crate) fn for_boot(
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Option<Disk>, StartError> {
-    let Some(disk) = &spec.vm.disk else {
+    let Some(disk) = &spec.disk else {
         return spec.disk_bytes.map(|bytes| create(spec, None, bytes, run_dir, options)).transpose();
     };
     let failed = |source| StartError::Disk { source };
-    let service = &spec.vm.service;
+    let service = &spec.service;
     let mut logged = 0.0;
     let mut progress = |percent: f64| {
         if percent >= logged + 10.0 {
@@ -78,7 +78,7 @@ fn create(
 
 /// Why the VM cannot currently boot from its image. A restore does not need the image.
 pub(crate) fn boot_problem(spec: &MachineSpec) -> Option<String> {
-    let disk = spec.vm.disk.as_ref()?;
+    let disk = spec.disk.as_ref()?;
     inspect_image(&disk.image).err().map(|error| sustain_store::error_chain(&error))
 }
 
@@ -239,17 +239,17 @@ mod tests {
 
     use crate::driver::VmDriver;
     use crate::qemu::driver::QemuDriver;
-    use crate::spec::{Accel, DiskSpec, plain_machine};
+    use crate::spec::{Accel, DiskSpec, MachineSpec};
 
     /// Regression: a node without the image never ran for election, although a restore does not need the image.
     #[test]
     fn a_node_without_the_image_can_restore_and_reports_that_it_cannot_boot() {
         let dir = tempfile::tempdir().unwrap();
-        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
+        let mut spec = MachineSpec::new(ServiceName::new("mail").unwrap());
         let image = dir.path().join("image");
-        spec.vm.accel = Accel::Tcg;
-        spec.vm.disk = Some(DiskSpec { image: image.clone() });
-        let check = || QemuDriver::new().comparing().check_machine(&spec).unwrap().boot_problem;
+        spec.accel = Accel::Tcg;
+        spec.disk = Some(DiskSpec { image: image.clone() });
+        let check = || QemuDriver::new().comparing().check(&spec).unwrap().boot_problem;
         let problem = check().unwrap();
         assert!(problem.contains(&image.display().to_string()), "{problem}");
         // The result is not cached.

@@ -11,12 +11,12 @@ use super::chassis::Chassis;
 use super::disk;
 use super::network::Network;
 use super::plan::{Plan, Qemu, Settings};
-use super::prepared::{Goal, PreparedQemu, check_room};
+use super::prepared::{PreparedQemu, check_room};
 use super::probe::{self, host};
 use super::proof::prove;
 use super::running::Running;
 use super::target::create_ram;
-use super::vm::{AtPowerOff, QemuVm};
+use super::vm::QemuVm;
 use crate::disk::DiskOptions;
 use crate::driver::{
     CheckReport, PreparedVm, Proof, REGION_DEVICE, REGION_DISK, REGION_ISO, RestoreMode, SavedRegions, Vm,
@@ -26,7 +26,7 @@ use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
 use crate::firewall::lan::check_lan_interface;
 use crate::spec::common_cpu::CommonCpu;
-use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
+use crate::spec::{Accel, MachineSpec, SpecError};
 
 /// Runs VMs with QEMU 7.2 or newer.
 ///
@@ -60,7 +60,6 @@ impl QemuDriver {
 
     /// For tests: copies all memory during each pause, and passes it to the sink last, as the region `witness`.
     #[cfg(any(test, feature = "testing"))]
-    #[doc(hidden)]
     #[must_use]
     pub fn with_witness(mut self) -> Self {
         self.settings.witness = true;
@@ -76,7 +75,7 @@ struct Checked {
 }
 
 fn invalid(spec: &MachineSpec) -> impl FnOnce(SpecError) -> CheckError {
-    |source| CheckError::Spec { service: spec.vm.service.clone(), source }
+    |source| CheckError::Spec { service: spec.service.clone(), source }
 }
 
 impl QemuDriver {
@@ -92,22 +91,17 @@ impl QemuDriver {
             check_lan_interface(interface)?;
         }
         let qemu = Qemu::find(spec, &self.settings)?;
-        let accel = qemu.choose_accel(spec.vm.accel)?;
+        let accel = qemu.choose_accel(spec.accel)?;
         let memory_available_bytes = qemu.check_memory(spec)?;
         Ok(Checked { qemu, accel, memory_available_bytes })
     }
 
-    fn boot(
-        &self,
-        spec: &MachineSpec,
-        run_dir: &Path,
-        at_power_off: AtPowerOff,
-    ) -> Result<QemuVm, StartError> {
+    fn boot(&self, spec: &MachineSpec, run_dir: &Path) -> Result<QemuVm, StartError> {
         let Checked { qemu, accel, .. } = self.check_host(spec, true)?;
         let mut hardware = spec.clone();
         let sources = spec.self_contained.then(|| qemu.boot_sources(spec)).transpose()?;
         if spec.self_contained {
-            hardware.vm.machine = probe::machine::check(&qemu.path, spec, accel)?;
+            hardware.machine = probe::machine::check(&qemu.path, spec, accel)?;
         }
         let mut chassis = Chassis::empty(&self.settings, run_dir)?;
         let files = sources.map(|sources| BootFiles::import(&chassis.run_dir, &sources)).transpose();
@@ -118,7 +112,7 @@ impl QemuDriver {
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
         let (running, description) =
             Running::boot(&Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)?, &chassis)?;
-        Ok(QemuVm::new(Some(running), chassis, description, at_power_off))
+        Ok(QemuVm::new(Some(running), chassis, description))
     }
 }
 
@@ -128,7 +122,7 @@ impl QemuDriver {
 /// If QEMU or the accelerator does not work.
 pub fn host_cpu(spec: &MachineSpec) -> Result<(Accel, CommonCpu), CheckError> {
     let qemu = Qemu::find(spec, &Settings::default())?;
-    let accel = qemu.choose_accel(spec.vm.accel)?;
+    let accel = qemu.choose_accel(spec.accel)?;
     Ok((accel, probe::host_cpu::of(&qemu.path, accel)?))
 }
 
@@ -145,32 +139,22 @@ fn boot_problem(spec: &MachineSpec, qemu: &Qemu, accel: Accel) -> Option<String>
 }
 
 impl VmDriver for QemuDriver {
-    fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
-        let spec = MachineSpec::from(spec.clone());
-        spec.vm.validate().map_err(invalid(&spec))?;
-        self.check_machine(&spec)
-    }
-
-    fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
+    fn check(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
         let Checked { qemu, accel, memory_available_bytes } = self.check_host(spec, false)?;
         let qemu_version = host::qemu_version(&qemu.path)?;
         probe::machine::check(&qemu.path, spec, accel)?;
-        probe::host_cpu::check(&qemu.path, &spec.vm.cpu, accel)?;
+        probe::host_cpu::check(&qemu.path, &spec.cpu, accel)?;
         let boot_problem = boot_problem(spec, &qemu, accel);
         let (qemu, tracking) = (qemu.path, Some(qemu.tracking));
         Ok(CheckReport { qemu, qemu_version, accel, memory_available_bytes, tracking, boot_problem })
     }
 
-    fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        Ok(Box::new(self.boot(&spec.clone().into(), run_dir, AtPowerOff::Exit)?))
-    }
-
-    fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        Ok(Box::new(self.boot(spec, run_dir, AtPowerOff::Stay)?))
+    fn start(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
+        Ok(Box::new(self.boot(spec, run_dir)?))
     }
 
     // Whether there is a disk or an ISO depends on the snapshot, and not on the spec.
-    fn lazy_regions(&self, _spec: &VmSpec) -> Vec<RegionName> {
+    fn lazy_regions(&self, _spec: &MachineSpec) -> Vec<RegionName> {
         [REGION_DISK, REGION_ISO].into_iter().flat_map(RegionName::new).collect()
     }
 
@@ -179,14 +163,7 @@ impl VmDriver for QemuDriver {
         &[REGION_DEVICE]
     }
 
-    fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let spec = MachineSpec::from(spec.clone());
-        spec.vm.validate().map_err(invalid(&spec))?;
-        let goal = Goal::Exactly(self.check_host(&spec, false)?.accel);
-        Ok(Box::new(PreparedQemu::new(&self.settings, spec, run_dir, goal)?))
-    }
-
-    fn prepare_machine(
+    fn prepare(
         &self,
         spec: &MachineSpec,
         run_dir: &Path,
@@ -194,11 +171,7 @@ impl VmDriver for QemuDriver {
     ) -> Result<Box<dyn PreparedVm>, StartError> {
         // What the host must offer depends on the snapshot, so those checks come later.
         spec.validate().map_err(invalid(spec))?;
-        let goal = match mode {
-            RestoreMode::AsSaved => Goal::AsSaved,
-            RestoreMode::PoweredOff => Goal::PoweredOff,
-        };
-        Ok(Box::new(PreparedQemu::new(&self.settings, spec.clone(), run_dir, goal)?))
+        Ok(Box::new(PreparedQemu::new(&self.settings, spec.clone(), run_dir, mode)?))
     }
 
     fn check_memory(&self, spec: &MachineSpec, memory_bytes: u64, held_bytes: u64) -> Result<(), StartError> {

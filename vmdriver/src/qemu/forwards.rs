@@ -23,10 +23,10 @@ impl Forwards {
     /// Finds or opens the forwards of a QEMU that has just started.
     pub(crate) fn start(qmp: &mut Client, guest: &mut Guest, spec: &MachineSpec) -> Result<Self, QmpError> {
         if spec.lan_mac.is_none() {
-            return NetworkForwards::find(qmp, &spec.vm.forwards).map(Self::Network);
+            return NetworkForwards::find(qmp, &spec.forwards).map(Self::Network);
         }
         let mut forwards = SerialForwards::new(spec.report_port);
-        forwards.replace(guest, &spec.vm.forwards).map_err(|source| QmpError::Io { source })?;
+        forwards.replace(guest, &spec.forwards).map_err(|source| QmpError::Io { source })?;
         Ok(Self::Serial(forwards))
     }
 

@@ -71,8 +71,7 @@ impl Launched {
         let spawn_failed = |source: io::Error| StartError::Spawn { source };
         let (control, theirs) = UnixStream::pair().map_err(spawn_failed)?;
         let mut line: Vec<OsString> = vec![plan.qemu.path.clone().into()];
-        let cpu =
-            probe::host_cpu::argument(&plan.qemu.path, &plan.blueprint.spec.vm.cpu, plan.blueprint.accel)?;
+        let cpu = probe::host_cpu::argument(&plan.qemu.path, &plan.blueprint.spec.cpu, plan.blueprint.accel)?;
         line.extend(command_line::arguments(&plan.blueprint, &plan.qemu.features, &cpu, origin));
         tracing::debug!(command_line = ?line, "starting QEMU");
         let preload = preload_for(plan, &memory)?;
@@ -90,7 +89,7 @@ impl Launched {
 
     /// Waits for QEMU and configures it. The guest stays paused. For a restore, memory must be filled by now.
     pub(crate) fn join(self, plan: &Plan, chassis: &Chassis) -> Result<(Machine, GuestMemory), StartError> {
-        let bytes = plan.blueprint.spec.vm.memory_bytes;
+        let bytes = plan.blueprint.spec.memory_bytes;
         // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
         let mut unsaved = PageSet::empty(bytes);
         if self.origin == Origin::Boot {
@@ -116,7 +115,7 @@ impl Launched {
         let mut qmp = Client::connect(control, limits::QEMU_START_TIMEOUT).map_err(explain)?;
         check_version(plan, &qmp)?;
         device_state::configure(&mut qmp).map_err(explain)?;
-        let bytes = spec.vm.memory_bytes;
+        let bytes = spec.memory_bytes;
         let state_file = StateFile::create().map_err(|source| StartError::MemoryFile {
             what: "device state",
             bytes,
@@ -137,7 +136,7 @@ impl Launched {
         let shared = preload.as_ref().map(|preload| preload.rations.clone());
         let preload = preload.filter(Preload::is_tracking);
         let machine = Machine {
-            service: spec.vm.service.clone(),
+            service: spec.service.clone(),
             process,
             qmp,
             forwards,
@@ -178,10 +177,10 @@ fn attach_firewall(
     chassis: &Chassis,
 ) -> Result<(Option<Firewall>, Option<String>), QmpError> {
     let (spec, uplink) = (&plan.blueprint.spec, plan.blueprint.uplink());
-    let is_filtered = spec.vm.outbound && plan.policy.needs_filter();
+    let is_filtered = spec.outbound && plan.policy.needs_filter();
     let policy = if is_filtered { plan.policy.clone() } else { Policy { reach: Reach::ALL, hold: None } };
     let mut attach =
-        |gateway| Firewall::attach(qmp, NETWORK_ID, spec.vm.service.clone(), policy.clone(), gateway);
+        |gateway| Firewall::attach(qmp, NETWORK_ID, spec.service.clone(), policy.clone(), gateway);
     let refusal = match chassis.gateway().map(|gateway| attach(Some((gateway.clone(), uplink)))) {
         Some(Ok(firewall)) => return Ok((Some(firewall), None)),
         Some(Err(error @ QmpError::Refused { .. })) => Some(error_chain(&error)),
@@ -189,7 +188,7 @@ fn attach_firewall(
         None => None,
     };
     chassis.gateway().into_iter().for_each(Gateway::power_off);
-    refusal.iter().for_each(|why| tracing::warn!(service = %spec.vm.service, why, "the VM has no gateway"));
+    refusal.iter().for_each(|why| tracing::warn!(service = %spec.service, why, "the VM has no gateway"));
     Ok((is_filtered.then(|| attach(None)).transpose()?, refusal))
 }
 

@@ -52,7 +52,7 @@ impl Network {
     pub(crate) fn of(spec: &MachineSpec, region: Option<File>) -> Option<Self> {
         let settings = spec.gateway.clone()?;
         let warn = |error: &io::Error| {
-            tracing::warn!(service = %spec.vm.service, %error, "the snapshot's connections are reset");
+            tracing::warn!(service = %spec.service, %error, "the snapshot's connections are reset");
         };
         let restored = region.and_then(|file| read(file).inspect_err(warn).ok());
         let is_stored = restored.is_some();

@@ -62,8 +62,8 @@ impl Qemu {
     /// The memory that the snapshots of a VM need.
     pub(crate) const fn copy_bytes(&self, spec: &MachineSpec) -> u64 {
         match self.tracking {
-            TrackingReport::Kernel => limits::staging_bytes_max(spec.vm.memory_bytes),
-            TrackingReport::Comparison { .. } => spec.vm.memory_bytes,
+            TrackingReport::Kernel => limits::staging_bytes_max(spec.memory_bytes),
+            TrackingReport::Comparison { .. } => spec.memory_bytes,
         }
     }
 
@@ -98,8 +98,8 @@ impl Qemu {
         let files = [
             (BootFile::Firmware, Some(firmware)),
             (BootFile::Variables, variables),
-            (BootFile::Kernel, spec.vm.kernel.clone()),
-            (BootFile::Initramfs, spec.vm.initramfs.clone().filter(|_| spec.vm.kernel.is_some())),
+            (BootFile::Kernel, spec.kernel.clone()),
+            (BootFile::Initramfs, spec.initramfs.clone().filter(|_| spec.kernel.is_some())),
             (BootFile::Seed, spec.seed.clone()),
             (BootFile::Iso, spec.iso.clone()),
         ];
@@ -131,7 +131,7 @@ impl Plan {
         let spec = &mut blueprint.spec;
         if blueprint.carried.is_none() {
             host::check_guest_files(spec, false)?;
-            for (what, path) in [("kernel", &mut spec.vm.kernel), ("initramfs", &mut spec.vm.initramfs)] {
+            for (what, path) in [("kernel", &mut spec.kernel), ("initramfs", &mut spec.initramfs)] {
                 if let Some(path) = path {
                     let failed = |source| CheckError::GuestFile { what, path: path.clone(), source };
                     *path = std::path::absolute(&*path).map_err(failed)?;
@@ -143,7 +143,7 @@ impl Plan {
 
     /// What this VM's QEMU may reach. It can create no file, and gets to its disk only through the disk server.
     pub(crate) fn confinement(&self) -> io::Result<Confinement> {
-        let vm = &self.blueprint.spec.vm;
+        let vm = &self.blueprint.spec;
         let mut confinement = features::confinement(&self.qemu.path, &self.qemu.features);
         confinement.label = Label::of_directory(&self.run_dir)?;
         confinement.allow("/dev/kvm", Right::Write);

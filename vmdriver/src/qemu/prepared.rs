@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::json;
-use sustain_gateway::internal::forbid_replay;
+use sustain_gateway::Router;
 use sustain_proto::Region;
 use sustain_store::{RestoreTarget, error_chain};
 
@@ -32,28 +32,17 @@ use super::launch::{Launched, Machine, start_failure};
 use super::network::{Network, REGION_NETWORK};
 use super::plan::{Plan, Qemu, Settings};
 use super::running::{Lap, Running};
-use super::target::{Target, no_such_region};
-use super::vm::{AtPowerOff, QemuVm};
+use super::target::Target;
+use super::vm::QemuVm;
 use super::{disk, probe};
 use crate::disk::Disk;
-use crate::driver::{BlockSource, NO_LOADED_MEMORY, PreparedVm, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
+use crate::driver::{BlockSource, NO_LOADED_MEMORY, PreparedVm, REGION_RAM, RestoreMode, ResumeTimings, Vm};
 use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
 use crate::gateway::Gateway;
 use crate::limits;
 use crate::qmp::exit_report;
 use crate::spec::{Accel, MachineSpec};
-
-/// What a restore makes of the snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Goal {
-    /// A VM with the spec's hardware and this accelerator. Other snapshots are refused.
-    Exactly(Accel),
-    /// The VM as it was saved.
-    AsSaved,
-    /// The VM without its memory and devices.
-    PoweredOff,
-}
 
 /// A VM whose regions are being filled.
 pub(crate) struct PreparedQemu(Mutex<Restore>);
@@ -64,7 +53,7 @@ struct Restore {
     chassis: Chassis,
     target: Target,
     spec: MachineSpec,
-    goal: Goal,
+    mode: RestoreMode,
     /// Why `set_disk` failed.
     disk_error: Option<StartError>,
     /// Whether the VM may do without a memory that its snapshot calls optional.
@@ -76,41 +65,26 @@ impl PreparedQemu {
         settings: &Settings,
         spec: MachineSpec,
         run_dir: &Path,
-        goal: Goal,
+        mode: RestoreMode,
     ) -> Result<Self, StartError> {
         let chassis = Chassis::empty(settings, run_dir)?;
-        let mut restore = Restore {
+        let restore = Restore {
             launched: None,
             chassis,
             target: Target::default(),
             spec,
-            goal,
+            mode,
             disk_error: None,
             may_boot: false,
         };
-        if restore.is_exact() {
-            let bytes = restore.spec.vm.memory_bytes;
-            let failed = |source| StartError::MemoryFile { what: "guest memory", bytes, source };
-            restore.target.create_ram(bytes).map_err(failed)?;
-            if restore.spec.vm.disk.is_none() {
-                restore.launch_on_a_guess()?;
-            }
-        }
         Ok(Self(Mutex::new(restore)))
     }
 }
 
 impl Restore {
-    fn is_exact(&self) -> bool {
-        matches!(self.goal, Goal::Exactly(_))
-    }
-
     fn open(&mut self, region: &Region) -> io::Result<Option<File>> {
         match region.name.as_str() {
-            REGION_DISK if self.is_exact() && self.spec.vm.disk.is_none() => {
-                return Err(no_such_region(REGION_DISK));
-            }
-            REGION_RAM if self.goal == Goal::PoweredOff => return Ok(None),
+            REGION_RAM if self.mode == RestoreMode::PoweredOff => return Ok(None),
             REGION_RAM if self.target.ram().is_none() => {
                 check_room(&self.chassis.settings, &self.spec, region.bytes, 0).map_err(io::Error::other)?;
                 self.target.create_ram(region.bytes)?;
@@ -128,9 +102,9 @@ impl Restore {
             return Ok(());
         };
         let mut spec = self.spec.clone();
-        spec.vm.memory_bytes = *memory_bytes;
+        spec.memory_bytes = *memory_bytes;
         let qemu = Qemu::find(&spec, &self.chassis.settings)?;
-        let blueprint = self.chassis.blueprint(spec, qemu.choose_accel(self.spec.vm.accel)?, false);
+        let blueprint = self.chassis.blueprint(spec, qemu.choose_accel(self.spec.accel)?, false);
         self.launch(qemu, blueprint)
     }
 
@@ -160,17 +134,8 @@ impl Restore {
     /// unless the VM is to be powered off.
     fn check_regions(&self) -> Result<(MachineDescription, Option<u64>), StartError> {
         self.target.check_disk(self.chassis.disk.as_ref().map(Disk::bytes))?;
-        if self.is_exact() {
-            if self.spec.vm.disk.is_some() && self.chassis.disk.is_none() {
-                return Err(StartError::RegionMissing { name: REGION_DISK });
-            }
-            self.target.check_ram(self.spec.vm.memory_bytes)?;
-        }
         let (saved, start) = self.target.description()?;
-        if let Goal::Exactly(accel) = self.goal {
-            let here = self.chassis.blueprint(self.spec.clone(), accel, false).description();
-            saved.check_spec(&here).map_err(incompatible)?;
-        } else if saved.is_off || self.goal == Goal::PoweredOff {
+        if saved.is_off || self.mode == RestoreMode::PoweredOff {
             return Ok((saved, None));
         }
         self.target.check_ram(saved.memory_bytes)?;
@@ -189,7 +154,7 @@ impl Restore {
         let (running, description, timings) = match start.map(|start| self.load(&saved, start)) {
             Some(Ok((running, here, timings))) => (Some(running), here, timings),
             Some(Err(error)) if self.may_boot && saved.is_memory_optional => {
-                let service = &self.spec.vm.service;
+                let service = &self.spec.service;
                 tracing::warn!(%service, error = error_chain(&error), "the VM boots, because it cannot be resumed");
                 (None, saved.cut(), ResumeTimings::default())
             }
@@ -199,13 +164,12 @@ impl Restore {
         self.chassis.gateway().into_iter().filter(|_| running.is_none()).for_each(Gateway::power_off);
         if description.is_cut {
             if let Some(gateway) = self.chassis.gateway() {
-                gateway.quietly(forbid_replay);
+                gateway.quietly(Router::forbid_replay);
             }
         }
         self.launched = None;
         self.chassis.disk.iter().for_each(Disk::prefetch);
-        let at_power_off = if self.is_exact() { AtPowerOff::Exit } else { AtPowerOff::Stay };
-        Ok(QemuVm::new(running, self.chassis, description, at_power_off).restored(timings))
+        Ok(QemuVm::new(running, self.chassis, description).restored(timings))
     }
 
     /// Loads the device state into QEMU, and lets the guest run.
@@ -220,7 +184,7 @@ impl Restore {
         let (mut machine, memory) =
             launched.join(&plan, &self.chassis).map_err(|error| refusal(&plan, error))?;
         let mut here = fit_to(saved, &mut machine, &plan)?;
-        let service = &self.spec.vm.service;
+        let service = &self.spec.service;
         if saved.qemu != here.qemu {
             let (saved, here) = (&saved.qemu, &here.qemu);
             tracing::warn!(%service, saved, here, "the snapshot was taken with a different QEMU version");
@@ -253,13 +217,11 @@ pub(super) fn choose_machine(
     // The values become QEMU's arguments.
     spec.validate_arguments().map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
     let qemu = Qemu::find(&spec, settings)?;
-    let accel = match (spec.vm.accel, saved.accelerator()) {
+    let accel = match (spec.accel, saved.accelerator()) {
         // Emulation is slower, but a cold boot would lose the guest's memory.
         (Accel::Auto, Some(Accel::Tcg)) => Accel::Tcg,
         // A changed setting applies at the next boot.
-        (_, Some(saved)) if spec.self_contained && spec.vm.accel != Accel::Auto => {
-            qemu.choose_accel(saved)?
-        }
+        (_, Some(saved)) if spec.self_contained && spec.accel != Accel::Auto => qemu.choose_accel(saved)?,
         (wanted, _) => qemu.choose_accel(wanted)?,
     };
     Ok((qemu, spec, accel))
@@ -290,7 +252,7 @@ pub(crate) fn check_room(
     held_bytes: u64,
 ) -> Result<(), CheckError> {
     let mut spec = spec.clone();
-    spec.vm.memory_bytes = memory_bytes;
+    spec.memory_bytes = memory_bytes;
     match Qemu::find(&spec, settings)?.check_memory(&spec) {
         Err(CheckError::Memory { needed_bytes, available_bytes, .. })
             if needed_bytes <= available_bytes.saturating_add(held_bytes) =>
@@ -351,9 +313,6 @@ impl PreparedVm for PreparedQemu {
 
     fn set_disk(&mut self, source: Arc<dyn BlockSource>) {
         let restore = self.0.get_mut();
-        if restore.is_exact() && restore.spec.vm.disk.is_none() {
-            return;
-        }
         // An earlier disk uses the same directory.
         restore.launched = None;
         restore.chassis.disk = None;
@@ -387,10 +346,10 @@ impl PreparedVm for PreparedQemu {
 
     fn set_memory(&mut self, memory: File) -> Result<(), StartError> {
         let restore = self.0.get_mut();
-        if restore.goal != Goal::AsSaved || restore.target.ram().is_some() {
+        if restore.mode != RestoreMode::AsSaved || restore.target.ram().is_some() {
             return Err(NO_LOADED_MEMORY);
         }
-        let bytes = restore.spec.vm.memory_bytes;
+        let bytes = restore.spec.memory_bytes;
         let size = memory.metadata().map_err(|source| StartError::MemoryFile {
             what: "guest memory",
             bytes,

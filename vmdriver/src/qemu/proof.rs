@@ -48,7 +48,7 @@ pub(super) fn prove(
         }
     };
     let program = find_qemu(spec).ok();
-    let subject = format!("{:?}", (without_passing_state(&saved), &program, spec.vm.accel));
+    let subject = format!("{:?}", (without_passing_state(&saved), &program, spec.accel));
     if let Some(earlier) = earlier.filter(|it| it.subject == subject && it.installation.is_current()) {
         return earlier.clone();
     }
@@ -83,8 +83,8 @@ fn without_passing_state(saved: &MachineDescription) -> MachineDescription {
 /// The spec without any connection to the host or its networks.
 fn isolated(spec: &MachineSpec) -> MachineSpec {
     let mut spec = spec.clone();
-    spec.vm.outbound = false;
-    spec.vm.forwards.clear();
+    spec.outbound = false;
+    spec.forwards.clear();
     spec.lan_interface = None;
     spec.gateway = None;
     spec.hold = None;
@@ -181,7 +181,7 @@ impl Trial<'_> {
             // A guest that boots can do without the accelerator that it had.
             Err(StartError::Check(_)) if !resumes => {
                 let qemu = Qemu::find(&self.spec, self.settings)?;
-                let accel = qemu.choose_accel(self.spec.vm.accel)?;
+                let accel = qemu.choose_accel(self.spec.accel)?;
                 (qemu, self.saved.applied_to(&self.spec), accel)
             }
             chosen => chosen?,

@@ -94,7 +94,7 @@ impl Running {
     /// Starts QEMU, and lets the guest boot.
     pub(crate) fn boot(plan: &Plan, chassis: &Chassis) -> Result<(Self, MachineDescription), StartError> {
         chassis.gateway().into_iter().for_each(Gateway::power_off);
-        let bytes = plan.blueprint.spec.vm.memory_bytes;
+        let bytes = plan.blueprint.spec.memory_bytes;
         let memory = memory_file::create_sized("sustain-ram", bytes)
             .map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })?;
         let (mut machine, memory) =

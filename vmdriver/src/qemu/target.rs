@@ -40,7 +40,7 @@ fn too_large(region: &Region, expected: &str) -> io::Error {
 }
 
 /// The error for a region that the VM has no use for.
-pub(crate) fn no_such_region(name: &str) -> io::Error {
+fn no_such_region(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("the configured VM has no region {name}"))
 }
 

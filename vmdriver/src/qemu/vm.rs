@@ -10,17 +10,15 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::boot_files::BootFile;
 use super::chassis::Chassis;
 use super::device_header::MachineDescription;
-use super::disk;
 use super::network::Network;
 use super::plan::{Plan, Qemu};
-use super::probe;
 use super::running::Running;
+use super::{disk, probe};
 use crate::disk::{BlockSource, Disk, DiskError};
 use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
 use crate::driver::{
@@ -34,34 +32,19 @@ use crate::memory::precopy::offer;
 use crate::memory::region_bytes::RegionBytes;
 use crate::spec::{Accel, Firmware, MachineSpec, PortForward, SpecError, check_forwards};
 
-/// What becomes of a VM whose guest powers off.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AtPowerOff {
-    /// It reports [`VmState::Exited`], for callers that know no power states.
-    Exit,
-    /// It stays, powered off.
-    Stay,
-}
-
 pub(crate) struct QemuVm {
     /// Declared before `chassis`, so that QEMU exits before its disk is removed.
     running: Option<Running>,
     chassis: Chassis,
     /// The hardware that it has, or last had.
     description: MachineDescription,
-    at_power_off: AtPowerOff,
     resumed: Option<ResumeTimings>,
 }
 
 impl QemuVm {
     /// A VM that is powered on, or off if `running` is `None`.
-    pub(crate) fn new(
-        running: Option<Running>,
-        chassis: Chassis,
-        description: MachineDescription,
-        at_power_off: AtPowerOff,
-    ) -> Self {
-        Self { running, chassis, description, at_power_off, resumed: None }
+    pub(crate) fn new(running: Option<Running>, chassis: Chassis, description: MachineDescription) -> Self {
+        Self { running, chassis, description, resumed: None }
     }
 
     /// Attaches the timings of the restore.
@@ -71,8 +54,7 @@ impl QemuVm {
 
     /// Ends QEMU and releases its resources if the guest has powered off. Returns whether it has.
     fn notice_power_off(&mut self) -> bool {
-        let is_off = self.at_power_off == AtPowerOff::Stay
-            && self.running.as_mut().is_some_and(Running::has_powered_off);
+        let is_off = self.running.as_mut().is_some_and(Running::has_powered_off);
         if is_off {
             self.running = None;
         }
@@ -98,18 +80,18 @@ impl QemuVm {
 
     /// Makes every check of a power-on, and changes nothing.
     fn plan(&self, spec: &MachineSpec) -> Result<Plan, CheckError> {
-        let invalid = |source| CheckError::Spec { service: spec.vm.service.clone(), source };
+        let invalid = |source| CheckError::Spec { service: spec.service.clone(), source };
         spec.validate().map_err(invalid)?;
         let chassis = &self.chassis;
-        let has_kernel = chassis.boot_files.is_some() || spec.vm.kernel.is_some();
+        let has_kernel = chassis.boot_files.is_some() || spec.kernel.is_some();
         if !has_kernel && chassis.disk.is_none() {
             return Err(invalid(SpecError::NothingToBoot));
         }
         let qemu = Qemu::find(spec, &chassis.settings)?;
-        let accel = qemu.choose_accel(spec.vm.accel)?;
+        let accel = qemu.choose_accel(spec.accel)?;
         qemu.check_memory(spec)?;
         let mut hardware = spec.clone();
-        hardware.vm.machine = probe::machine::check(&qemu.path, spec, accel)?;
+        hardware.machine = probe::machine::check(&qemu.path, spec, accel)?;
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
         Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)
     }

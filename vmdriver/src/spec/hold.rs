@@ -13,25 +13,20 @@ pub trait OutputHold: Send + Sync + Debug {
     /// Calls `wake` whenever `released` has grown, as long as it can be upgraded.
     fn watch(&self, wake: Weak<dyn Fn() + Send + Sync>);
 
-    /// Describes the update that runs now, some of whose connections need no ticket. This method may change in any
-    /// release.
-    #[doc(hidden)]
+    /// Describes the update that runs now, some of whose connections need no ticket.
     fn passage(&self) -> Option<Passage> {
         None
     }
 
-    /// Is called when a guest on the LAN has sent data to another machine. This method may change in any release.
-    #[doc(hidden)]
+    /// Is called when a guest on the LAN has sent data to another machine.
     fn note_lan_traffic(&self) {}
 
     /// Is called before a flush of the disk completes. On return, the earlier writes are committed, or all later
-    /// tickets cover them. This method may change in any release.
-    #[doc(hidden)]
+    /// tickets cover them.
     fn flush(&self) {}
 
     /// Waits until the guest may change more of its disk, and returns the number of bytes. During a pause, zero
-    /// postpones the write until the guest resumes. This method may change in any release.
-    #[doc(hidden)]
+    /// postpones the write until the guest resumes.
     fn admit(&self, _change: DiskChange) -> u64 {
         u64::MAX
     }
@@ -39,9 +34,7 @@ pub trait OutputHold: Send + Sync + Debug {
     /// Is called before and after QEMU stops the guest, which it completes only after the writes in flight.
     fn set_pausing(&self, _is_pausing: bool) {}
 
-    /// The size into which a QEMU that connects now should divide its disk requests. This method may change in any
-    /// release.
-    #[doc(hidden)]
+    /// The size into which a QEMU that connects now should divide its disk requests.
     fn request_bytes_max(&self) -> u64 {
         u64::MAX
     }

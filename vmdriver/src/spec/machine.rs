@@ -3,9 +3,12 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::ServiceName;
 
-use super::compat::{VmSpec, plain_machine};
-use super::{MacAddress, SharedHold, SpecError, check_forwards, check_model};
+use super::{
+    Accel, CPU_DEFAULT, DiskSpec, KERNEL_ARGS_DEFAULT, MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress,
+    PortForward, SharedHold, SpecError, check_forwards, check_model,
+};
 use crate::limits;
 
 /// The CPU model of self-contained VMs: x86-64-v2 with AES, and nothing that only Intel or only AMD has. The vendor
@@ -18,7 +21,6 @@ pub const KERNEL_ARGS_PORTABLE: &str = "console=ttyS0 panic=-1 net.ifnames=0 no_
 /// The firmware that boots the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Firmware {
     /// SeaBIOS.
     #[default]
@@ -44,10 +46,34 @@ impl Reach {
 /// Everything needed to boot a VM. A restore takes the hardware from the snapshot, and from here only what belongs
 /// to the host: the service's name, the accelerator, the QEMU program, the forwards and outbound access.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MachineSpec {
-    /// Memory, CPUs, kernel, disk image and network.
-    pub vm: VmSpec,
+    /// The service that the VM runs; it is part of QEMU's command line.
+    pub service: ServiceName,
+    /// Bytes of guest memory.
+    pub memory_bytes: u64,
+    /// Number of virtual CPUs.
+    pub cpus: u32,
+    /// The guest's kernel. Without one the machine's firmware boots from the disk.
+    pub kernel: Option<PathBuf>,
+    /// The initramfs.
+    pub initramfs: Option<PathBuf>,
+    /// The kernel's command line.
+    pub kernel_args: String,
+    /// QEMU's machine type, with its version.
+    pub machine: String,
+    /// QEMU's CPU model.
+    pub cpu: String,
+    /// The accelerator.
+    pub accel: Accel,
+    /// The QEMU program. Defaults to `qemu-system-x86_64` from `PATH`.
+    pub qemu: Option<PathBuf>,
+    /// The guest's disk.
+    pub disk: Option<DiskSpec>,
+    /// Host ports forwarded to the guest.
+    pub forwards: Vec<PortForward>,
+    /// Whether the guest may open connections, also to the host and its network unless
+    /// [`MachineSpec::reach`] excludes them.
+    pub outbound: bool,
     /// Whether the kernel, initramfs, firmware, seed, ISO and console history are regions of the snapshots. Only the
     /// first boot then reads files: for a restore or a later power-on, paths may be absent or stale. Releases before
     /// wire version 5 cannot restore such snapshots. UEFI, a seed and an ISO require it.
@@ -79,20 +105,57 @@ pub struct MachineSpec {
     /// The host's interface through which a guest with such an address joins the LAN. All of its frames then wait for
     /// the hold, and it has no gateway. Without a hold, the guest stays off the LAN.
     pub lan_interface: Option<String>,
-    /// The port whose forward delivers the report that a guest with its own MAC address writes to its channel. This
-    /// field may change in any release.
-    #[doc(hidden)]
+    /// The port whose forward delivers the report that a guest with its own MAC address writes to its channel.
     pub report_port: Option<u16>,
 }
 
 impl MachineSpec {
+    /// A VM with the default hardware that is not self-contained, and has nothing to boot from yet.
+    #[must_use]
+    pub fn new(service: ServiceName) -> Self {
+        Self {
+            service,
+            memory_bytes: MEMORY_BYTES_DEFAULT,
+            cpus: 1,
+            kernel: None,
+            initramfs: None,
+            kernel_args: KERNEL_ARGS_DEFAULT.to_owned(),
+            machine: MACHINE_DEFAULT.to_owned(),
+            cpu: CPU_DEFAULT.to_owned(),
+            accel: Accel::Auto,
+            qemu: None,
+            disk: None,
+            forwards: Vec::new(),
+            outbound: false,
+            self_contained: false,
+            firmware: Firmware::Bios,
+            seed: None,
+            iso: None,
+            disk_bytes: None,
+            reach: Reach::ALL,
+            hold: None,
+            gateway: None,
+            has_panic_device: false,
+            allows_scsi_drive: false,
+            lan_mac: None,
+            report_port: None,
+            lan_interface: None,
+        }
+    }
+
+    /// Like [`MachineSpec::new`], with a kernel to boot.
+    #[must_use]
+    pub fn with_kernel(service: ServiceName, kernel: impl Into<PathBuf>) -> Self {
+        Self { kernel: Some(kernel.into()), ..Self::new(service) }
+    }
+
     /// A self-contained VM with [`CPU_PORTABLE`] and [`KERNEL_ARGS_PORTABLE`], and nothing to boot from yet.
     #[must_use]
-    pub fn self_contained(service: sustain_proto::ServiceName) -> Self {
-        let mut spec = plain_machine(service);
+    pub fn self_contained(service: ServiceName) -> Self {
+        let mut spec = Self::new(service);
         spec.self_contained = true;
-        spec.vm.cpu = CPU_PORTABLE.to_owned();
-        spec.vm.kernel_args = KERNEL_ARGS_PORTABLE.to_owned();
+        spec.cpu = CPU_PORTABLE.to_owned();
+        spec.kernel_args = KERNEL_ARGS_PORTABLE.to_owned();
         spec
     }
 
@@ -122,26 +185,26 @@ impl MachineSpec {
     pub(crate) fn validate_arguments(&self) -> Result<(), SpecError> {
         let max = limits::MEMORY_BYTES_MAX;
         let min = limits::MEMORY_BYTES_MIN;
-        let found = self.vm.memory_bytes;
+        let found = self.memory_bytes;
         if found < min || found > max || found % limits::MEMORY_BYTES_STEP != 0 {
             return Err(SpecError::Memory { found, min, max });
         }
-        if self.vm.cpus == 0 || self.vm.cpus > limits::CPUS_MAX {
-            return Err(SpecError::Cpus { found: self.vm.cpus, max: limits::CPUS_MAX });
+        if self.cpus == 0 || self.cpus > limits::CPUS_MAX {
+            return Err(SpecError::Cpus { found: self.cpus, max: limits::CPUS_MAX });
         }
         // A comma would start another machine property. The CPU model needs commas for its flags.
-        check_model("machine", &self.vm.machine, "._-")?;
-        check_model("cpu", &self.vm.cpu, "._-,+=")?;
-        let arguments = &self.vm.kernel_args;
+        check_model("machine", &self.machine, "._-")?;
+        check_model("cpu", &self.cpu, "._-,+=")?;
+        let arguments = &self.kernel_args;
         if arguments.len() > limits::KERNEL_ARGS_BYTES_MAX || arguments.contains(['\0', '\n', '\r']) {
             return Err(SpecError::KernelArgs { bytes: arguments.len(), max: limits::KERNEL_ARGS_BYTES_MAX });
         }
-        check_forwards(&self.vm.forwards)
+        check_forwards(&self.forwards)
     }
 
     /// Checks that a first boot has something to boot from.
     pub(crate) fn validate_boot(&self) -> Result<(), SpecError> {
-        let sources = [self.vm.kernel.is_some(), self.vm.disk.is_some(), self.iso.is_some()];
+        let sources = [self.kernel.is_some(), self.disk.is_some(), self.iso.is_some()];
         if sources.contains(&true) { Ok(()) } else { Err(SpecError::NothingToBoot) }
     }
 }

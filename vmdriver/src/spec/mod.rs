@@ -1,7 +1,6 @@
 //! The description of a VM, and its validation.
 
 pub(crate) mod common_cpu;
-mod compat;
 pub(crate) mod hold;
 mod mac;
 mod machine;
@@ -15,7 +14,6 @@ use sustain_proto::human::Size;
 
 use crate::limits;
 
-pub use compat::{VmSpec, plain_machine};
 pub use hold::{DiskChange, OutputHold, SharedHold};
 pub use mac::MacAddress;
 pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
@@ -81,7 +79,6 @@ pub struct DiskSpec {
 
 /// Why a spec is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum SpecError {
     /// The memory size is out of range or not a multiple of 1 MiB.
     #[error(
@@ -195,14 +192,14 @@ mod tests {
 
     use super::*;
 
-    fn spec() -> VmSpec {
-        VmSpec::new(ServiceName::new("mail").unwrap(), "/guest/vmlinuz")
+    fn spec() -> MachineSpec {
+        MachineSpec::with_kernel(ServiceName::new("mail").unwrap(), "/guest/vmlinuz")
     }
 
-    fn refused(change: impl FnOnce(&mut VmSpec)) -> SpecError {
+    fn refused(change: impl FnOnce(&mut MachineSpec)) -> SpecError {
         let mut spec = spec();
         change(&mut spec);
-        spec.validate().unwrap_err()
+        spec.validate().and_then(|()| spec.validate_boot()).unwrap_err()
     }
 
     #[test]
@@ -250,7 +247,7 @@ mod tests {
         for bytes in [0, 1 << 20, (256 << 20) + 1, (256 << 30) + (1 << 20), u64::MAX] {
             assert!(matches!(refused(|s| s.memory_bytes = bytes), SpecError::Memory { .. }), "{bytes}");
         }
-        VmSpec { memory_bytes: 256 << 30, ..spec() }.validate().unwrap();
+        MachineSpec { memory_bytes: 256 << 30, ..spec() }.validate().unwrap();
         let message = refused(|s| s.memory_bytes = 4 << 20).to_string();
         assert!(
             message.starts_with("memory of 4.0 MiB is invalid"),

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::panic::RefUnwindSafe;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -35,9 +34,6 @@ pub struct SpaceReserve {
     dir: PathBuf,
     file: Mutex<Option<(File, u64)>>,
 }
-
-// Part of the public API; a parking_lot lock does not provide it automatically.
-impl RefUnwindSafe for SpaceReserve {}
 
 impl SpaceReserve {
     /// An empty reserve.

@@ -4,7 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use std::time::Duration;
 
-use sustain_vmdriver::{ErrorKind, GuestCommand, GuestError, SnapshotScope, StartError, VmDriver, VmState};
+use sustain_vmdriver::{
+    ErrorKind, GuestCommand, GuestError, RestoreMode, SnapshotScope, StartError, VmDriver, VmState,
+};
 
 use crate::support::{Fixture, Regions, ask, is_running, spec};
 
@@ -38,7 +40,7 @@ fn a_service_is_restored_to_the_state_of_its_snapshot() {
     assert!(!is_running(pid));
 
     // Restore in an empty directory, as on another host.
-    let prepared = driver.prepare(&spec(), &fixture.path("other")).unwrap();
+    let prepared = driver.prepare(&spec(), &fixture.path("other"), RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target());
     let mut vm = prepared.resume().unwrap();
     assert_eq!(ask(&*vm, "/count"), (4, id.clone()), "three were counted before the snapshot");
@@ -127,11 +129,11 @@ fn run_in_guest_output_is_streamed_in_full() {
 fn an_incomplete_or_failed_restore_does_not_start_the_service() {
     let fixture = Fixture::new();
     let driver = fixture.driver();
-    let prepared = driver.prepare(&spec(), &fixture.path("run")).unwrap();
+    let prepared = driver.prepare(&spec(), &fixture.path("run"), RestoreMode::AsSaved).unwrap();
     let error = prepared.resume().err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
 
-    let prepared = driver.prepare(&spec(), &fixture.path("run")).unwrap();
+    let prepared = driver.prepare(&spec(), &fixture.path("run"), RestoreMode::AsSaved).unwrap();
     Regions([("state".to_owned(), b"no archive".to_vec())].into()).restore(prepared.target());
     let error = prepared.resume().err().unwrap();
     assert!(matches!(error, StartError::Program { .. }));

@@ -14,14 +14,13 @@ fn saved(vm: &mut dyn Vm) -> Regions {
 
 #[test]
 fn a_stopped_service_keeps_its_last_write_and_is_restored_stopped() {
-    let (fixture, spec) = (Fixture::new(), MachineSpec::from(spec()));
-    let mut vm = fixture.driver().start_machine(&spec, &fixture.path("first")).unwrap();
+    let (fixture, spec) = (Fixture::new(), spec());
+    let mut vm = fixture.driver().start(&spec, &fixture.path("first")).unwrap();
     let (counted, pid) = (ask(&*vm, "/count"), vm.pid());
     vm.request_shutdown().unwrap();
     assert_eq!((vm.power(), vm.state(), is_running(pid)), (Power::Off, VmState::Paused, false));
 
-    let prepared =
-        fixture.driver().prepare_machine(&spec, &fixture.path("second"), RestoreMode::AsSaved).unwrap();
+    let prepared = fixture.driver().prepare(&spec, &fixture.path("second"), RestoreMode::AsSaved).unwrap();
     saved(&mut *vm).restore(prepared.target());
     let mut vm = prepared.resume().unwrap();
     assert_eq!((vm.power(), vm.pid()), (Power::Off, 0));
@@ -32,10 +31,10 @@ fn a_stopped_service_keeps_its_last_write_and_is_restored_stopped() {
 
 #[test]
 fn failures_to_stop_or_start_lose_nothing() {
-    let (fixture, spec) = (Fixture::new(), MachineSpec::from(spec()));
+    let (fixture, spec) = (Fixture::new(), spec());
     let working = |verb: &str| fs::read_to_string(fixture.path("programs").join(verb)).unwrap();
     let (snapshot, start) = (working("snapshot"), working("start"));
-    let mut vm = fixture.driver().start_machine(&spec, &fixture.path("run")).unwrap();
+    let mut vm = fixture.driver().start(&spec, &fixture.path("run")).unwrap();
     fixture.replace("snapshot", "kill -STOP \"$SUSTAIN_PID\"; exit 1");
     vm.power_off().unwrap_err();
     let counted = ask(&*vm, "/count");

@@ -14,7 +14,7 @@ use sustain_proto::{Region, RegionName, ServiceName};
 use sustain_store::{RegionSource, RestoreTarget};
 use sustain_testkit::example::copy_example;
 use sustain_testkit::http;
-use sustain_vmdriver::{CommandDriver, CommandSettings, PortForward, SnapshotSink, Vm, VmSpec};
+use sustain_vmdriver::{CommandDriver, CommandSettings, MachineSpec, PortForward, SnapshotSink, Vm};
 
 /// A private copy of the example, with its run directory.
 pub(crate) struct Fixture {
@@ -60,8 +60,8 @@ impl Fixture {
     }
 }
 
-pub(crate) fn spec() -> VmSpec {
-    let mut spec = VmSpec::new(ServiceName::new("counter").unwrap(), "");
+pub(crate) fn spec() -> MachineSpec {
+    let mut spec = MachineSpec::with_kernel(ServiceName::new("counter").unwrap(), "");
     spec.kernel = None;
     let host = "127.0.0.1:0".parse().unwrap();
     spec.forwards = vec![PortForward { host, guest_port: 80 }, PortForward { host, guest_port: 81 }];

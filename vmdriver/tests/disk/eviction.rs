@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use sustain_vmdriver::disk::{Disk, DiskOrigin};
-use sustain_vmdriver::internal::mark_disposable;
+use sustain_vmdriver::mark_disposable;
 
 use crate::client::Client;
 use crate::support::{MIB, MemorySource, kill_server, options, wait_for};

@@ -1,17 +1,16 @@
 //! A fixture for the mail guest, and helpers to reach it.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use sustain_testkit::mail::MailServer;
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, DiskOptions, Unavailable};
 use sustain_vmdriver::{
-    ChannelEnd, ChannelInput, ChannelLink, DiskSpec, GuestAgent, GuestCommand, PortForward, QemuDriver, Vm,
-    VmDriver, VmSpec, WakeReport,
+    ChannelEnd, ChannelInput, ChannelLink, DiskSpec, GuestAgent, GuestCommand, MachineSpec, PortForward,
+    QemuDriver, RestoreMode, Vm, VmDriver, WakeReport,
 };
 use tempfile::TempDir;
 
@@ -41,8 +40,8 @@ impl Fixture {
         self.dir.path().join(name)
     }
 
-    pub(crate) fn spec(&self) -> VmSpec {
-        let mut spec = VmSpec::new("mail".parse().unwrap(), self.guest.join("vmlinuz"));
+    pub(crate) fn spec(&self) -> MachineSpec {
+        let mut spec = MachineSpec::with_kernel("mail".parse().unwrap(), self.guest.join("vmlinuz"));
         spec.initramfs = Some(self.guest.join("initramfs.cpio.gz"));
         spec.memory_bytes = 384 << 20;
         spec.qemu = std::env::var_os("SUSTAIN_QEMU").map(PathBuf::from);
@@ -81,8 +80,8 @@ impl BlockSource for Blocks {
 }
 
 /// Restores a VM from its regions.
-pub(crate) fn restore(spec: &VmSpec, mut regions: Regions, run_dir: &Path) -> Box<dyn Vm> {
-    let mut prepared = driver().prepare(spec, run_dir).unwrap();
+pub(crate) fn restore(spec: &MachineSpec, mut regions: Regions, run_dir: &Path) -> Box<dyn Vm> {
+    let mut prepared = driver().prepare(spec, run_dir, RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     prepared.set_disk(Arc::new(Blocks(regions.0.remove("disk0").unwrap())));
     prepared.resume().unwrap()

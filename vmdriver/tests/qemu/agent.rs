@@ -1,15 +1,14 @@
 //! The guest agent and the channel before, during and after a snapshot and restore.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crate::support::{Regions, ask, spec, wait_for_agent, wait_for_boot};
 use sustain_vmdriver::{
     ChannelEnd, ChannelInput, ChannelLink, GuestAgent, GuestCommand, GuestError, GuestExit, QemuDriver,
-    SnapshotScope, Vm, VmDriver, WakeReport,
+    RestoreMode, SnapshotScope, Vm, VmDriver, WakeReport,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -59,7 +58,7 @@ fn a_pending_channel_request_is_answered_before_and_after_a_restore() {
 
     // Long enough for the restored clock to need a correction.
     thread::sleep(Duration::from_secs(1));
-    let prepared = driver.prepare(&spec, &dir.path().join("second")).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
     let end = vm.take_channel().unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sustain_vmdriver::{QemuDriver, SnapshotScope, VmDriver};
+use sustain_vmdriver::{QemuDriver, RestoreMode, SnapshotScope, VmDriver};
 
 use crate::agent::run;
 use crate::clock_client::{ClockClient, TOLERANCE_MS, host_ms, pause, wait_for};
@@ -37,7 +37,7 @@ fn the_clock_is_corrected_and_its_earlier_lag_survives_a_restore() {
     vm.stop().unwrap();
     program.join().unwrap().unwrap_err();
     std::thread::sleep(Duration::from_millis(500));
-    let prepared = driver.prepare(&spec, &dir.path().join("second")).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
     client.wait_for_correction(&mut *vm, "a restore");

@@ -17,10 +17,9 @@ use crate::support::{
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
-use sustain_vmdriver::internal::Brake;
 use sustain_vmdriver::{
-    GuestCommand, MachineSpec, QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings,
-    TrackingReport, Vm, VmDriver, VmSpec,
+    Brake, GuestCommand, MachineSpec, QemuDriver, RestoreMode, SnapshotError, SnapshotScope, SnapshotSink,
+    SnapshotTimings, TrackingReport, Vm, VmDriver,
 };
 
 /// Snapshots per run, unless `SUSTAIN_SOAK_SNAPSHOTS` overrides it.
@@ -173,7 +172,7 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
     take(&mut *vm, SnapshotScope::Changes, &mut sink).unwrap();
     vm.stop().unwrap();
 
-    let prepared = driver.prepare(&spec, &dir.path().join("restored")).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("restored"), RestoreMode::AsSaved).unwrap();
 
     sink.regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
@@ -208,7 +207,7 @@ fn with_compare_tracking() {
 }
 
 /// A spec whose QEMU is a wrapper script.
-pub(crate) fn with_wrapper(name: &str, dir: &Path, line: &str) -> VmSpec {
+pub(crate) fn with_wrapper(name: &str, dir: &Path, line: &str) -> MachineSpec {
     let mut spec = emulated_spec(name);
     let qemu = spec.qemu.take().unwrap_or_else(|| "qemu-system-x86_64".into());
     let script = dir.join("qemu");
@@ -220,7 +219,7 @@ pub(crate) fn with_wrapper(name: &str, dir: &Path, line: &str) -> VmSpec {
 }
 
 /// Verifies four snapshots during boot.
-fn check_boot_snapshots(driver: &QemuDriver, spec: &VmSpec, dir: &Path) {
+fn check_boot_snapshots(driver: &QemuDriver, spec: &MachineSpec, dir: &Path) {
     let mut vm = driver.start(spec, dir).unwrap();
     let mut sink = Assembled::default();
     for number in 0..4 {
@@ -334,9 +333,9 @@ impl Write for SlowOutput {
 #[ignore = "make test-vm runs it"]
 fn reading_a_programs_output_does_not_change_memory_during_a_pause() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spec = MachineSpec::from(emulated_spec("output"));
+    let mut spec = emulated_spec("output");
     spec.gateway = Some(sustain_gateway::Settings::default());
-    let mut vm = QemuDriver::new().comparing().with_witness().start_machine(&spec, dir.path()).unwrap();
+    let mut vm = QemuDriver::new().comparing().with_witness().start(&spec, dir.path()).unwrap();
     let agent = wait_for_agent(&mut *vm);
     let (sender, progress) = sync_channel(0);
     let streaming = std::thread::spawn(move || {

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use sustain_testkit::host::{Need, lacks};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, DiskOptions, Unavailable};
-use sustain_vmdriver::{Accel, DiskSpec, QemuDriver, SnapshotScope, Vm, VmDriver, VmSpec, VmState};
+use sustain_vmdriver::{
+    Accel, DiskSpec, MachineSpec, QemuDriver, RestoreMode, SnapshotScope, Vm, VmDriver, VmState,
+};
 
 use crate::agent;
 use crate::support::{ANSWER_TIMEOUT, Regions, ask, get, spec, wait_for_agent, wait_for_boot};
@@ -34,7 +36,7 @@ fn run(program: &str, arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 /// A guest with an empty ext4 disk.
-pub(crate) fn spec_with_disk(service: &str, dir: &Path) -> VmSpec {
+pub(crate) fn spec_with_disk(service: &str, dir: &Path) -> MachineSpec {
     let image = dir.join("image");
     File::create(&image).unwrap().set_len(DISK_BYTES).unwrap();
     let (code, text) = run("/usr/sbin/mke2fs", &["-q", "-t", "ext4", image.to_str().unwrap()]);
@@ -139,8 +141,13 @@ impl BlockSource for Blocks {
     }
 }
 
-pub(crate) fn restore(spec: &VmSpec, regions: &Regions, blocks: &Arc<Blocks>, run_dir: &Path) -> Box<dyn Vm> {
-    let mut prepared = driver().prepare(spec, run_dir).unwrap();
+pub(crate) fn restore(
+    spec: &MachineSpec,
+    regions: &Regions,
+    blocks: &Arc<Blocks>,
+    run_dir: &Path,
+) -> Box<dyn Vm> {
+    let mut prepared = driver().prepare(spec, run_dir, RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     prepared.set_disk(Arc::clone(blocks) as Arc<_>);
     prepared.resume().unwrap()
@@ -379,7 +386,7 @@ fn a_guest_that_keeps_reading_from_a_slow_source_is_saved() {
     vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     vm.stop().unwrap();
 
-    let mut prepared = driver().prepare(&spec, &dir.path().join("second")).unwrap();
+    let mut prepared = driver().prepare(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     prepared.set_disk(Arc::new(Slow(blocks(&regions))));
     let mut vm = prepared.resume().unwrap();
@@ -451,9 +458,10 @@ fn a_full_file_system_pauses_the_guest_until_there_is_space() {
 #[ignore = "make test-vm runs it"]
 fn a_vm_with_a_disk_cannot_be_restored_without_it() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("missing", dir.path()) };
-    let prepared = driver().prepare(&spec, dir.path()).unwrap();
-    let regions = Regions([("ram".to_owned(), vec![0; 128 << 20]), ("device".to_owned(), vec![1; 9])].into());
+    let spec = MachineSpec { accel: Accel::Tcg, ..spec_with_disk("missing", dir.path()) };
+    let prepared = driver().prepare(&spec, dir.path(), RestoreMode::AsSaved).unwrap();
+    let regions =
+        Regions([("ram".to_owned(), vec![0; 128 << 20]), ("disk0".to_owned(), vec![1; 512])].into());
     regions.restore(prepared.target()).unwrap();
     let error = prepared.resume().err().unwrap();
     assert!(error.to_string().contains("disk0"), "{error}");

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use sustain_vmdriver::{QemuDriver, SnapshotScope, VmDriver};
+use sustain_vmdriver::{QemuDriver, RestoreMode, SnapshotScope, VmDriver};
 
 use crate::support::{Regions, ask, spec, wait_for_boot};
 
@@ -34,7 +34,8 @@ fn a_client_that_connects_before_the_resume_is_served_afterwards() {
     // A known port, on a loopback address where no other test can take it.
     let address = TcpListener::bind("127.77.0.1:0").unwrap().local_addr().unwrap();
     spec.forwards[0].host = address;
-    let prepared = QemuDriver::new().prepare(&spec, &dir.path().join("second")).unwrap();
+    let prepared =
+        QemuDriver::new().prepare(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
     let mut early = connect(address);
     early.write_all(b"GET /peek HTTP/1.1\r\nHost: guest\r\nConnection: close\r\n\r\n").unwrap();
     regions.restore(prepared.target()).unwrap();

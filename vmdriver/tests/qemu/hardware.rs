@@ -6,7 +6,7 @@ use std::time::Instant;
 use sustain_store::error_chain;
 use sustain_vmdriver::{
     Accel, CPU_PORTABLE, CheckError, DiskSpec, Firmware, MachineSpec, Power, REGION_UEFI_VARIABLES,
-    RestoreMode, SnapshotError, SnapshotScope, StartError, Vm, VmDriver, VmSpec, VmState, find_ovmf,
+    RestoreMode, SnapshotError, SnapshotScope, StartError, Vm, VmDriver, VmState, find_ovmf,
 };
 
 use crate::disk::driver;
@@ -14,7 +14,7 @@ use crate::stored::{History, wait_for_text};
 use crate::support::{BOOT_TIMEOUT, Regions, emulated_spec};
 
 /// A snapshot of a VM that has just started booting, in the format of the last release.
-fn saved(spec: &VmSpec, dir: &Path) -> Regions {
+fn saved(spec: &MachineSpec, dir: &Path) -> Regions {
     let mut regions = Regions::default();
     driver().start(spec, dir).unwrap().snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     assert_eq!(regions.0.keys().collect::<Vec<_>>(), ["device", "ram"]);
@@ -27,7 +27,7 @@ fn restore(
     dir: &Path,
     mode: RestoreMode,
 ) -> Result<Box<dyn Vm>, StartError> {
-    let prepared = driver().prepare_machine(spec, dir, mode)?;
+    let prepared = driver().prepare(spec, dir, mode)?;
     regions.restore(prepared.target()).unwrap();
     prepared.resume()
 }
@@ -57,10 +57,10 @@ fn edited(regions: &Regions, edit: impl FnOnce(&mut serde_json::Value, &mut Vec<
 #[ignore = "make test-vm runs it"]
 fn hardware_comes_from_the_snapshot_and_a_cold_boot_works_where_it_cannot() {
     let dir = tempfile::tempdir().unwrap();
-    let old = VmSpec { memory_bytes: 64 << 20, cpus: 2, ..emulated_spec("changed") };
+    let old = MachineSpec { memory_bytes: 64 << 20, cpus: 2, ..emulated_spec("changed") };
     let regions = saved(&old, dir.path());
-    let new = VmSpec { cpu: CPU_PORTABLE.into(), machine: "pc-q35-7.1".into(), ..emulated_spec("changed") };
-    let new = MachineSpec::from(new);
+    let new =
+        MachineSpec { cpu: CPU_PORTABLE.into(), machine: "pc-q35-7.1".into(), ..emulated_spec("changed") };
     let mut vm = restore(&regions, &new, dir.path(), RestoreMode::AsSaved).unwrap();
     let found = vm.hardware().unwrap();
     assert_eq!(
@@ -88,7 +88,7 @@ fn hardware_comes_from_the_snapshot_and_a_cold_boot_works_where_it_cannot() {
     let mut vm = restore(&foreign[1], &new, dir.path(), RestoreMode::PoweredOff).unwrap();
     assert_eq!(vm.power(), Power::Off);
     vm.power_on(&new).unwrap();
-    assert_eq!((vm.state(), vm.hardware().unwrap().machine), (VmState::Running, new.vm.machine));
+    assert_eq!((vm.state(), vm.hardware().unwrap().machine), (VmState::Running, new.machine));
 }
 
 /// Under KVM, QEMU gives `qemu64` the host's vendor. Regression: a VM saved on AMD was refused on Intel.
@@ -96,7 +96,7 @@ fn hardware_comes_from_the_snapshot_and_a_cold_boot_works_where_it_cannot() {
 #[ignore = "make test-vm runs it"]
 fn amds_alias_bits_do_not_tie_a_vm_to_amd() {
     let dir = tempfile::tempdir().unwrap();
-    let on = |cpu: &str| VmSpec { cpu: cpu.into(), memory_bytes: 64 << 20, ..emulated_spec("vendor") };
+    let on = |cpu: &str| MachineSpec { cpu: cpu.into(), memory_bytes: 64 << 20, ..emulated_spec("vendor") };
     let intel = on("qemu64,vendor=GenuineIntel");
     let amd = saved(&on("qemu64,vendor=AuthenticAMD"), dir.path());
     let moved = edited(&amd, |machine, _| {
@@ -107,7 +107,7 @@ fn amds_alias_bits_do_not_tie_a_vm_to_amd() {
         assert_eq!(word["bits"], 0x2010_0800);
         word["bits"] = 0x2193_fbfd.into();
     });
-    let mut vm = restore(&moved, &intel.into(), dir.path(), RestoreMode::AsSaved).unwrap();
+    let mut vm = restore(&moved, &intel, dir.path(), RestoreMode::AsSaved).unwrap();
     assert_eq!(vm.state(), VmState::Running);
 
     // CMPXCHG16B, POPCNT, SSE3, SSSE3, SSE4.1 and SSE4.2; then LAHF, and none of AMD's extensions.
@@ -123,7 +123,7 @@ fn installer(dir: &Path) -> MachineSpec {
     let mut spec = MachineSpec::self_contained("installer".parse().unwrap());
     let iso = dir.join("blank.iso");
     std::fs::write(&iso, vec![1; 1 << 16]).unwrap();
-    (spec.vm.accel, spec.vm.memory_bytes, spec.vm.qemu) = (Accel::Tcg, 64 << 20, emulated_spec("any").qemu);
+    (spec.accel, spec.memory_bytes, spec.qemu) = (Accel::Tcg, 64 << 20, emulated_spec("any").qemu);
     (spec.iso, spec.disk_bytes, spec.firmware) = (Some(iso), Some(10_000), Firmware::Uefi);
     spec
 }
@@ -136,12 +136,12 @@ fn a_check_finds_what_would_not_start() {
     let check = |change: &dyn Fn(&mut MachineSpec)| {
         let mut spec = good.clone();
         change(&mut spec);
-        driver().check_machine(&spec).map(|report| report.boot_problem.unwrap_or_default())
+        driver().check(&spec).map(|report| report.boot_problem.unwrap_or_default())
     };
     assert_eq!(check(&|_| {}).unwrap(), "");
     for (machine, cpu) in [("q99", "qemu64"), ("pc", "qemu64"), ("q35", "Future"), ("q35", "x86-64-v2,+warp")]
     {
-        let error = check(&|spec| (spec.vm.machine, spec.vm.cpu) = (machine.into(), cpu.into())).unwrap_err();
+        let error = check(&|spec| (spec.machine, spec.cpu) = (machine.into(), cpu.into())).unwrap_err();
         assert!(matches!(error, CheckError::Machine { .. }), "{machine}, {cpu}: {error}");
     }
     // These concern only a first boot.
@@ -149,7 +149,7 @@ fn a_check_finds_what_would_not_start() {
     assert!(check(&|spec| spec.seed = Some("/nowhere/seed".into())).unwrap().contains("/nowhere/seed"));
     let text = dir.path().join("text");
     std::fs::write(&text, "no kernel").unwrap();
-    assert!(check(&|spec| spec.vm.kernel = Some(text.clone())).unwrap().contains("cannot boot the kernel"));
+    assert!(check(&|spec| spec.kernel = Some(text.clone())).unwrap().contains("cannot boot the kernel"));
 }
 
 #[test]
@@ -167,9 +167,9 @@ fn an_optical_drive_on_scsi_survives_restores_and_an_ejection() {
 fn restore_and_eject(is_scsi: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = installer(dir.path());
-    spec.vm.machine = "q35".into();
+    spec.machine = "q35".into();
     spec.allows_scsi_drive = is_scsi;
-    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    let mut vm = driver().start(&spec, &dir.path().join("a")).unwrap();
     let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", vm.pid())).unwrap();
     assert_eq!(arguments.contains("scsi-cd"), is_scsi);
     // A restore must take the drive from the snapshot.
@@ -243,7 +243,7 @@ fn a_restored_vm_boots_from_an_iso_that_was_not_copied() {
     let mut spec = installer(dir.path());
     spec.firmware = Firmware::Bios;
     std::fs::write(spec.iso.as_ref().unwrap(), bootable_iso("<booted>")).unwrap();
-    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    let mut vm = driver().start(&spec, &dir.path().join("a")).unwrap();
     vm.power_off().unwrap();
     let mut history = History::new(dir.path());
     history.save(&mut *vm);
@@ -265,8 +265,8 @@ fn a_disk_grows_with_its_content_and_a_failure_leaves_it_intact() {
     let image = dir.path().join("image");
     std::fs::write(&image, &content).unwrap();
     let mut spec = installer(dir.path());
-    (spec.firmware, spec.iso, spec.vm.disk) = (Firmware::Bios, None, Some(DiskSpec { image }));
-    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    (spec.firmware, spec.iso, spec.disk) = (Firmware::Bios, None, Some(DiskSpec { image }));
+    let mut vm = driver().start(&spec, &dir.path().join("a")).unwrap();
     vm.power_off().unwrap();
     let mut history = History::new(dir.path());
     history.save(&mut *vm);

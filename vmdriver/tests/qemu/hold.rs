@@ -82,22 +82,22 @@ fn check_hold(vm: &mut dyn Vm, tickets: &Tickets) {
 #[ignore = "boots a VM twice; make test-vm runs it"]
 fn outbound_frames_wait_after_a_boot_a_restore_and_a_power_on() {
     let (dir, tickets) = (tempfile::tempdir().unwrap(), Arc::new(Tickets::default()));
-    let (driver, mut spec) = (QemuDriver::new(), MachineSpec::from(spec("hold")));
-    (spec.vm.outbound, spec.hold) = (true, Some(SharedHold(tickets.clone())));
-    let mut vm = driver.start_machine(&spec, &dir.path().join("first")).unwrap();
+    let (driver, mut spec) = (QemuDriver::new(), spec("hold"));
+    (spec.outbound, spec.hold) = (true, Some(SharedHold(tickets.clone())));
+    let mut vm = driver.start(&spec, &dir.path().join("first")).unwrap();
     wait_for_boot(&mut *vm);
     check_hold(&mut *vm, &tickets);
 
     let mut regions = Regions::default();
     vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     vm.stop().unwrap();
-    let prepared = driver.prepare_machine(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
+    let prepared = driver.prepare(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     let mut vm = prepared.resume().unwrap();
     check_hold(&mut *vm, &tickets);
 
     vm.power_off().unwrap();
-    let forwards = std::mem::take(&mut spec.vm.forwards);
+    let forwards = std::mem::take(&mut spec.forwards);
     vm.power_on(&spec).unwrap();
     vm.set_forwards(&forwards).unwrap();
     wait_for_boot(&mut *vm);

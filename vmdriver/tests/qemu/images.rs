@@ -4,7 +4,7 @@ use std::fs::File;
 use std::process::Command;
 use std::time::SystemTime;
 
-use sustain_vmdriver::{Accel, ErrorKind, SnapshotScope, VmDriver, VmSpec, VmState};
+use sustain_vmdriver::{Accel, ErrorKind, MachineSpec, SnapshotScope, VmDriver, VmState};
 
 use crate::disk::{driver, spec_with_disk};
 use crate::support::Regions;
@@ -13,7 +13,7 @@ use crate::support::Regions;
 #[test]
 fn an_image_that_refers_to_a_host_file_is_not_booted() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("backed", dir.path()) };
+    let mut spec = MachineSpec { accel: Accel::Tcg, ..spec_with_disk("backed", dir.path()) };
     let disk = spec.disk.as_mut().unwrap();
     let backed = dir.path().join("backed.qcow2");
     let made = Command::new("qemu-img")
@@ -32,7 +32,7 @@ fn an_image_that_refers_to_a_host_file_is_not_booted() {
 #[ignore = "make test-vm runs it"]
 fn a_modified_base_image_fails_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("changed", dir.path()) };
+    let spec = MachineSpec { accel: Accel::Tcg, ..spec_with_disk("changed", dir.path()) };
     let mut vm = driver().start(&spec, &dir.path().join("vm")).unwrap();
     vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap();
     File::open(dir.path().join("image")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();

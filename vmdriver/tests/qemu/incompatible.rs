@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use crate::support::{Regions, emulated_spec};
-use sustain_vmdriver::{ErrorKind, QemuDriver, SnapshotScope, StartError, Vm, VmDriver, VmSpec, VmState};
+use sustain_vmdriver::{
+    ErrorKind, MachineSpec, QemuDriver, RestoreMode, SnapshotScope, StartError, Vm, VmDriver, VmState,
+};
 
 /// A snapshot of a VM that has just started booting.
 fn saved(dir: &Path) -> Regions {
@@ -14,8 +16,8 @@ fn saved(dir: &Path) -> Regions {
     regions
 }
 
-fn restore(dir: &Path, spec: &VmSpec, regions: &Regions) -> Result<Box<dyn Vm>, StartError> {
-    let prepared = QemuDriver::new().prepare(spec, &dir.join("restored")).unwrap();
+fn restore(dir: &Path, spec: &MachineSpec, regions: &Regions) -> Result<Box<dyn Vm>, StartError> {
+    let prepared = QemuDriver::new().prepare(spec, &dir.join("restored"), RestoreMode::AsSaved).unwrap();
     regions.restore(prepared.target()).unwrap();
     prepared.resume()
 }
@@ -48,21 +50,9 @@ fn edited(regions: &Regions, from: &str, to: &str) -> Regions {
 
 #[test]
 #[ignore = "make test-vm runs it"]
-fn the_machine_must_match_but_the_qemu_version_may_differ() {
+fn the_host_must_offer_the_saved_processor_but_the_qemu_version_may_differ() {
     let dir = tempfile::tempdir().unwrap();
     let regions = saved(dir.path());
-    let changed = |change: fn(&mut VmSpec)| {
-        let mut spec = emulated_spec("machine");
-        change(&mut spec);
-        spec
-    };
-    let other_machine = changed(|spec| spec.machine = "pc-q35-7.1".into());
-    assert_refused(restore(dir.path(), &other_machine, &regions), "machine type");
-    let other_cpu = changed(|spec| spec.cpu = "max".into());
-    assert_refused(restore(dir.path(), &other_cpu, &regions), "CPU model");
-    let two_cpus = changed(|spec| spec.cpus = 2);
-    assert_refused(restore(dir.path(), &two_cpus, &regions), "number of CPUs");
-
     // Differences that one host cannot produce are edited into the description.
     let same = emulated_spec("machine");
     let other = edited(&regions, r#""accel":"tcg""#, r#""accel":"kvm""#);

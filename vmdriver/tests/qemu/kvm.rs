@@ -4,8 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sustain_vmdriver::internal::Brake;
-use sustain_vmdriver::{Accel, QemuDriver, SnapshotScope, TrackingReport, VmDriver, VmSpec};
+use sustain_vmdriver::{Accel, Brake, MachineSpec, QemuDriver, SnapshotScope, TrackingReport, VmDriver};
 
 use crate::agent::run;
 use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};
@@ -36,7 +35,7 @@ fn faults(pid: u32) -> u64 {
 #[ignore = "needs KVM and debugfs: make test-kvm"]
 fn a_snapshot_does_not_make_read_pages_fault_again() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { memory_bytes: 256 << 20, ..spec("reader") };
+    let spec = MachineSpec { memory_bytes: 256 << 20, ..spec("reader") };
     let mut vm = QemuDriver::new().start(&spec, dir.path()).unwrap();
     wait_for_boot(&mut *vm);
     let agent = wait_for_agent(&mut *vm);
@@ -81,8 +80,9 @@ fn hypercalls_on_amd_need_the_hosts_vendor_string() {
     assert!(fs::read_to_string("/proc/cpuinfo").unwrap().contains("AuthenticAMD"));
     let load_module = |cpu: &str| {
         let dir = tempfile::tempdir().unwrap();
-        let mut vm =
-            QemuDriver::new().start(&VmSpec { cpu: cpu.to_owned(), ..spec("vendor") }, dir.path()).unwrap();
+        let mut vm = QemuDriver::new()
+            .start(&MachineSpec { cpu: cpu.to_owned(), ..spec("vendor") }, dir.path())
+            .unwrap();
         wait_for_boot(&mut *vm);
         let script = "grep -m1 vendor_id /proc/cpuinfo; ls /modules/ptp_kvm.ko
                       insmod /modules/ptp_kvm.ko; dmesg | tail -n 70";
@@ -143,7 +143,7 @@ fn every_snapshot_of_a_throttled_guest_on_a_busy_host_has_its_interrupts() {
     const SNAPSHOTS: usize = 20;
     assert!(std::thread::available_parallelism().unwrap().get() >= 2);
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { cpus: 2, ..spec_with_disk("interrupts", dir.path()) };
+    let spec = MachineSpec { cpus: 2, ..spec_with_disk("interrupts", dir.path()) };
     let run_dir = dir.path().join("vm");
     let mut vm = driver().start(&spec, &run_dir).unwrap();
     wait_for_boot(&mut *vm);

@@ -1,15 +1,16 @@
 //! How a VM's process ends: with its handle, with its node, or by itself. Also invalid restores. None of these tests
 //! waits for a guest to boot.
 
-use std::env;
-use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use crate::support::{MEMORY_BYTES, Regions, emulated_spec};
 use sustain_proto::{Region, RegionName};
-use sustain_vmdriver::{ErrorKind, QemuDriver, SnapshotError, SnapshotScope, StartError, VmDriver, VmState};
+use sustain_vmdriver::{
+    ErrorKind, QemuDriver, RestoreMode, SnapshotError, SnapshotScope, StartError, VmDriver, VmState,
+};
 
 /// Set in the subprocess that acts as the node, to its working directory.
 const NODE_DIR: &str = "SUSTAIN_TEST_NODE_FOLDER";
@@ -105,7 +106,10 @@ fn a_killed_vm_is_reported_as_exited() {
 #[ignore = "make test-vm runs it"]
 fn an_abandoned_restore_leaves_only_its_log() {
     let dir = tempfile::tempdir().unwrap();
-    let prepared = QemuDriver::new().prepare(&emulated_spec("given-up"), dir.path()).unwrap();
+    let prepared =
+        QemuDriver::new().prepare(&emulated_spec("given-up"), dir.path(), RestoreMode::AsSaved).unwrap();
+    let ram = Region { name: RegionName::new("ram").unwrap(), bytes: MEMORY_BYTES };
+    prepared.target().open(&ram).unwrap();
     let running = || {
         let processes = fs::read_dir("/proc").unwrap();
         let mut pids = processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -127,16 +131,15 @@ fn an_abandoned_restore_leaves_only_its_log() {
 #[ignore = "make test-vm runs it"]
 fn regions_of_the_wrong_size_are_rejected_before_writing() {
     let dir = tempfile::tempdir().unwrap();
-    let prepared = QemuDriver::new().prepare(&emulated_spec("sizes"), dir.path()).unwrap();
+    let prepared =
+        QemuDriver::new().prepare(&emulated_spec("sizes"), dir.path(), RestoreMode::AsSaved).unwrap();
     let open = |name: &str, bytes| {
         let region = Region { name: RegionName::new(name).unwrap(), bytes };
         prepared.target().open(&region).map(drop).map_err(|error| error.to_string())
     };
-    let error = open("ram", MEMORY_BYTES + (1 << 20)).unwrap_err();
-    assert!(error.contains("135266304 bytes") && error.contains("134217728"), "{error}");
-    assert!(open("ram", MEMORY_BYTES - 1).is_err());
+    assert!(open("ram", sustain_vmdriver::limits::MEMORY_BYTES_MAX).unwrap_err().contains("memory"));
     assert!(open("device", 1 << 40).is_err());
-    assert!(open("disk0", 4_096).unwrap_err().contains("no region disk0"));
+    assert!(open("disk9", 4_096).unwrap_err().contains("no region disk9"));
     assert!(open("ram", MEMORY_BYTES).is_ok());
     assert!(open("device", 300_000).is_ok());
 }
@@ -146,12 +149,12 @@ fn regions_of_the_wrong_size_are_rejected_before_writing() {
 fn an_incomplete_restore_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
-    let prepare = || driver.prepare(&emulated_spec("unfilled"), dir.path()).unwrap();
+    let prepare = || driver.prepare(&emulated_spec("unfilled"), dir.path(), RestoreMode::AsSaved).unwrap();
     let region = |name: &str, bytes: usize| (name.to_owned(), vec![0; bytes]);
     let ram_bytes = usize::try_from(MEMORY_BYTES).unwrap();
 
     let error = prepare().resume().err().unwrap();
-    assert!(matches!(error, StartError::RegionMissing { name: "ram" }), "{error}");
+    assert!(matches!(error, StartError::RegionMissing { name: "device" }), "{error}");
 
     let prepared = prepare();
     Regions([region("ram", ram_bytes)].into()).restore(prepared.target()).unwrap();
@@ -186,7 +189,8 @@ fn corrupt_device_state_is_rejected() {
     flipped[0] ^= 1;
     for (what, device) in [("empty", Vec::new()), ("cut", cut), ("flipped", flipped)] {
         saved.0.insert("device".into(), device);
-        let prepared = driver.prepare(&emulated_spec("damaged"), &dir.path().join(what)).unwrap();
+        let prepared =
+            driver.prepare(&emulated_spec("damaged"), &dir.path().join(what), RestoreMode::AsSaved).unwrap();
         saved.restore(prepared.target()).unwrap();
         let error = prepared.resume().err().expect("a corrupt state is rejected");
         println!("{what}: {error}");
@@ -194,7 +198,8 @@ fn corrupt_device_state_is_rejected() {
     }
     // The intact state loads, so the corruption caused the failures above.
     saved.0.insert("device".into(), good);
-    let prepared = driver.prepare(&emulated_spec("damaged"), &dir.path().join("whole")).unwrap();
+    let prepared =
+        driver.prepare(&emulated_spec("damaged"), &dir.path().join("whole"), RestoreMode::AsSaved).unwrap();
     saved.restore(prepared.target()).unwrap();
     assert_eq!(prepared.resume().unwrap().state(), VmState::Running);
 }

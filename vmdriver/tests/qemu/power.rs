@@ -28,11 +28,10 @@ fn specs(dir: &Path) -> (MachineSpec, MachineSpec) {
     std::fs::create_dir_all(dir).unwrap();
     let files = spec_with_disk("power", dir);
     let mut standby = MachineSpec::self_contained(files.service);
-    (standby.vm.memory_bytes, standby.vm.forwards, standby.vm.qemu) =
-        (files.memory_bytes, files.forwards, files.qemu);
-    standby.vm.kernel_args = format!("{KERNEL_ARGS_PORTABLE} quiet cryptomgr.notests");
+    (standby.memory_bytes, standby.forwards, standby.qemu) = (files.memory_bytes, files.forwards, files.qemu);
+    standby.kernel_args = format!("{KERNEL_ARGS_PORTABLE} quiet cryptomgr.notests");
     let mut first = standby.clone();
-    (first.vm.kernel, first.vm.initramfs, first.vm.disk) = (files.kernel, files.initramfs, files.disk);
+    (first.kernel, first.initramfs, first.disk) = (files.kernel, files.initramfs, files.disk);
     let seed = dir.join("seed");
     std::fs::write(&seed, "#cloud-config\n".repeat(1 << 12)).unwrap();
     first.seed = Some(seed);
@@ -55,7 +54,7 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let (first, mut standby) = specs(&dir.path().join("files"));
     let mut history = History::new(dir.path());
-    let mut vm = driver().start_machine(&first, &odd_dir(dir.path(), "a")).unwrap();
+    let mut vm = driver().start(&first, &odd_dir(dir.path(), "a")).unwrap();
     wait_for_shell(&mut *vm, 0);
     type_line(&*vm, "echo kept-$((6 * 7)) | tee /data/note", "kept-42");
     history.save(&mut *vm);
@@ -77,7 +76,7 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
 
     // While it is off, it needs no QEMU.
     let mut broken = standby.clone();
-    broken.vm.qemu = Some("/nowhere/qemu".into());
+    broken.qemu = Some("/nowhere/qemu".into());
     let mut vm = history.restore(&broken, &odd_dir(dir.path(), "b"), RestoreMode::AsSaved).unwrap();
     assert_eq!((vm.power(), vm.pid()), (Power::Off, 0));
     wait_for_text(&*vm.console().unwrap(), 0, "guest: shutting down");
@@ -85,8 +84,8 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
     assert_eq!(history.save(&mut *vm)["disk0"], 0);
 
     let mut larger = standby.clone();
-    (larger.vm.memory_bytes, larger.vm.cpus, larger.disk_bytes) = (160 << 20, 2, Some(1 << 30));
-    larger.vm.machine = "pc-q35-7.1".into();
+    (larger.memory_bytes, larger.cpus, larger.disk_bytes) = (160 << 20, 2, Some(1 << 30));
+    larger.machine = "pc-q35-7.1".into();
     let offset = console_end(&*vm);
     vm.power_on(&larger).unwrap();
     wait_for_shell(&mut *vm, offset);
@@ -98,13 +97,13 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
     drop(vm);
 
     // The configuration still has the old hardware.
-    standby.vm.accel = Accel::Auto;
+    standby.accel = Accel::Auto;
     let mut vm = history.restore(&standby, &odd_dir(dir.path(), "c"), RestoreMode::AsSaved).unwrap();
     let hardware = vm.hardware().unwrap();
     assert_eq!((hardware.memory_bytes, hardware.cpus, hardware.disk_bytes), (160 << 20, 2, Some(1 << 30)));
     assert_eq!(ask(&mut *vm, "/peek").boot_id, before.boot_id);
     type_line(&*vm, "dd if=/dev/vda bs=1M skip=1000 count=1 iflag=direct | head -n 1", "far-42");
-    forwards_change(&mut *vm, standby.vm.forwards[0]);
+    forwards_change(&mut *vm, standby.forwards[0]);
     vm.console().unwrap().write(b"poweroff -f\n").unwrap();
     wait_until_off(&mut *vm, |_| {});
     assert!(!history.save(&mut *vm).contains_key("ram"));
@@ -114,7 +113,7 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
 #[ignore = "make test-vm runs it"]
 fn a_guest_without_d_bus_is_shut_down_by_its_agent() {
     let dir = tempfile::tempdir().unwrap();
-    let mut vm = driver().start_machine(&specs(dir.path()).0, &dir.path().join("a")).unwrap();
+    let mut vm = driver().start(&specs(dir.path()).0, &dir.path().join("a")).unwrap();
     wait_for_shell(&mut *vm, 0);
     // As under systemd: the button does nothing, `shutdown` fails, and `poweroff` is orderly.
     type_line(&*vm, "killall -9 acpid; mkdir -p /run/systemd/system; echo deaf-$?", "deaf-0");
@@ -131,8 +130,8 @@ fn a_guest_without_d_bus_is_shut_down_by_its_agent() {
 fn a_guest_is_off_even_if_its_qemu_does_not_exit() {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = specs(dir.path()).0;
-    spec.vm.qemu = with_wrapper("power", dir.path(), r#"exec QEMU "$@" -no-shutdown"#).qemu;
-    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    spec.qemu = with_wrapper("power", dir.path(), r#"exec QEMU "$@" -no-shutdown"#).qemu;
+    let mut vm = driver().start(&spec, &dir.path().join("a")).unwrap();
     wait_for_shell(&mut *vm, 0);
     type_line(&*vm, "echo kept-$((6 * 7)) | tee /data/note", "kept-42");
     let pid = vm.pid();
@@ -168,14 +167,14 @@ fn a_restored_guest_reboots_and_a_cold_boot_finds_its_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (first, mut standby) = specs(&dir.path().join("files"));
     let mut history = History::new(dir.path());
-    let mut vm = driver().start_machine(&first, &dir.path().join("a")).unwrap();
+    let mut vm = driver().start(&first, &dir.path().join("a")).unwrap();
     wait_for_shell(&mut *vm, 0);
     let booted = ask(&mut *vm, "/peek");
     history.save(&mut *vm);
     drop(vm);
 
     // The kernel and its arguments come from the snapshot.
-    standby.vm.kernel_args += " changed";
+    standby.kernel_args += " changed";
     let mut vm = history.restore(&standby, &dir.path().join("b"), RestoreMode::AsSaved).unwrap();
     let offset = console_end(&*vm);
     type_line(&*vm, "echo kept-$((6 * 7)) >/data/note; sync; reboot -f", "Restarting system");

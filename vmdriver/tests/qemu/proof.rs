@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, Unavailable};
-use sustain_vmdriver::internal::Proof;
-use sustain_vmdriver::{Accel, MachineSpec, RestoreMode, SnapshotScope, StartError, Vm, VmDriver, VmSpec};
+use sustain_vmdriver::{Accel, MachineSpec, Proof, RestoreMode, SnapshotScope, StartError, Vm, VmDriver};
 
 use crate::agent::run;
 use crate::consistency::with_wrapper;
@@ -30,13 +29,13 @@ impl BlockSource for Counted {
 }
 
 /// Returns the proof, and the number of chunks that it has read of the guest's memory.
-fn prove(spec: &VmSpec, regions: &Regions, dir: &Path, earlier: Option<&Proof>) -> (Proof, u64) {
+fn prove(spec: &MachineSpec, regions: &Regions, dir: &Path, earlier: Option<&Proof>) -> (Proof, u64) {
     let memory = Arc::new(Counted(blocks_of(&regions.0["ram"]), AtomicU64::new(0)));
     let open = |name: &str| match name {
         "ram" => Ok(Some(memory.clone() as Arc<_>)),
         _ => Ok(regions.0.get(name).map(|bytes| blocks_of(bytes) as Arc<_>)),
     };
-    let proof = driver().prove(&spec.clone().into(), &dir.join("proof"), &open, earlier).unwrap();
+    let proof = driver().prove(spec, &dir.join("proof"), &open, earlier).unwrap();
     (proof, memory.1.load(Ordering::SeqCst))
 }
 
@@ -46,9 +45,14 @@ fn save(vm: &mut dyn Vm) -> Regions {
     regions
 }
 
-fn resume(spec: &VmSpec, regions: &Regions, dir: &Path, may_boot: bool) -> Result<Box<dyn Vm>, StartError> {
-    let spec = MachineSpec::from(spec.clone());
-    let mut prepared = driver().prepare_machine(&spec, &dir.join("restored"), RestoreMode::AsSaved).unwrap();
+fn resume(
+    spec: &MachineSpec,
+    regions: &Regions,
+    dir: &Path,
+    may_boot: bool,
+) -> Result<Box<dyn Vm>, StartError> {
+    let spec = spec.clone();
+    let mut prepared = driver().prepare(&spec, &dir.join("restored"), RestoreMode::AsSaved).unwrap();
     prepared.set_disk(blocks(regions));
     regions.restore(prepared.target()).unwrap();
     if may_boot {
@@ -77,7 +81,7 @@ fn children_cpu_ms() -> u64 {
 fn a_proof_follows_the_hosts_qemu_and_agrees_with_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("proof", dir) };
+    let spec = MachineSpec { accel: Accel::Tcg, ..spec_with_disk("proof", dir) };
     let mut vm = driver().start(&spec, &dir.join("vm")).unwrap();
     assert!(vm.kernel_state().is_silent);
     wait_until_silence_is(&mut *vm, false);
@@ -96,7 +100,7 @@ fn a_proof_follows_the_hosts_qemu_and_agrees_with_a_restore() {
         proof.outcome
     );
 
-    let with_qemu = |line| VmSpec { qemu: with_wrapper("proof", dir, line).qemu, ..spec.clone() };
+    let with_qemu = |line| MachineSpec { qemu: with_wrapper("proof", dir, line).qemu, ..spec.clone() };
     let standby = with_qemu(r#"exec QEMU "$@""#);
     let (passed, _) = prove(&standby, &regions, dir, Some(&proof));
     assert!(passed.outcome.is_ok() && passed.installation.is_current(), "{:?}", passed.outcome);
@@ -141,7 +145,7 @@ fn a_proof_fetches_the_rings_of_a_queue_that_blank_memory_would_contradict() {
 #[ignore = "make test-vm runs it"]
 fn a_guest_with_too_little_memory_stays_silent_also_after_a_restore() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { memory_bytes: 64 << 20, ..spec_with_disk("silent", dir.path()) };
+    let spec = MachineSpec { memory_bytes: 64 << 20, ..spec_with_disk("silent", dir.path()) };
     let mut vm = driver().start(&spec, &dir.path().join("vm")).unwrap();
     let started = Instant::now();
     while vm.kernel_state().resets < 2 {
@@ -156,7 +160,7 @@ fn a_guest_with_too_little_memory_stays_silent_also_after_a_restore() {
 #[ignore = "make test-vm runs it"]
 fn a_guest_boots_on_an_emulated_x86_64_v3_and_is_silent_again_after_a_reset() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { cpu: "x86-64-v3".to_owned(), ..emulated_spec("v3") };
+    let spec = MachineSpec { cpu: "x86-64-v3".to_owned(), ..emulated_spec("v3") };
     let mut vm = driver().start(&spec, dir.path()).unwrap();
     wait_for_boot(&mut *vm);
     wait_until_silence_is(&mut *vm, false);
@@ -172,9 +176,9 @@ fn a_guest_boots_on_an_emulated_x86_64_v3_and_is_silent_again_after_a_reset() {
 #[ignore = "make test-vm runs it"]
 fn a_guest_of_different_hosts_knows_the_faults_of_each() {
     let hosts = ["common-intel-6.122.8-3f", "common-intel-6.158.10-3f"];
-    let [one, other] = hosts.map(|name| sustain_vmdriver::internal::CommonCpu::parse(name).unwrap());
+    let [one, other] = hosts.map(|name| sustain_vmdriver::CommonCpu::parse(name).unwrap());
     let dir = tempfile::tempdir().unwrap();
-    let spec = VmSpec { cpu: one.common_with(other).to_string(), ..emulated_spec("faults") };
+    let spec = MachineSpec { cpu: one.common_with(other).to_string(), ..emulated_spec("faults") };
     let mut vm = driver().start(&spec, dir.path()).unwrap();
     wait_for_boot(&mut *vm);
     let (_, bugs) = run(&*wait_for_agent(&mut *vm), "grep -m1 ^bugs /proc/cpuinfo").unwrap();

@@ -9,7 +9,8 @@ use crate::support::{Regions, ask, reboot, set_load, spec, wait_for_boot};
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 use sustain_vmdriver::{
-    QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmDriver, VmState,
+    QemuDriver, RestoreMode, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmDriver,
+    VmState,
 };
 
 /// The main use case: count to 5, take snapshots under load with failures in between, then restore in another QEMU
@@ -52,7 +53,9 @@ fn a_service_resumes_from_its_snapshot() {
         if let Some(qemu) = std::env::var_os("SUSTAIN_QEMU_RESTORE") {
             spec.qemu = Some(qemu.into());
         }
-        let prepared = driver.prepare(&spec, &dir.path().join(format!("restored{round}"))).unwrap();
+        let prepared = driver
+            .prepare(&spec, &dir.path().join(format!("restored{round}")), RestoreMode::AsSaved)
+            .unwrap();
         regions.restore(prepared.target()).unwrap();
         let filled_ms = started.elapsed().as_millis();
         let mut vm = prepared.resume().unwrap();

@@ -97,7 +97,7 @@ impl History {
         mode: RestoreMode,
     ) -> Result<Box<dyn Vm>, StartError> {
         let newest = self.newest.unwrap();
-        let mut prepared = driver().prepare_machine(spec, run_dir, mode)?;
+        let mut prepared = driver().prepare(spec, run_dir, mode)?;
         if let Some(blocks) = SnapshotBlocks::new(self.store.open_snapshot(newest).unwrap()) {
             prepared.set_disk(Arc::new(blocks));
         }

@@ -56,8 +56,8 @@ fn data_is_streamed_once_a_vm_has_the_port_and_is_never_cut_short() {
     StdRng::seed_from_u64(1).fill_bytes(&mut data);
 
     // The hardware that the first release can restore.
-    let mut spec = MachineSpec::from(emulated_spec("streams"));
-    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    let mut spec = emulated_spec("streams");
+    let mut vm = driver().start(&spec, &dir.path().join("a")).unwrap();
     assert_eq!(stream(&*wait_for_agent(&mut *vm), KIND_OF_INPUT, b"x").1, b"file\nx");
     history.save(&mut *vm);
     vm.stop().unwrap();

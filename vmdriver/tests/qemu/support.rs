@@ -16,7 +16,7 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, ServiceName};
 use sustain_store::{RegionSource, RestoreTarget};
 use sustain_testkit::http;
-use sustain_vmdriver::{Accel, GuestAgent, GuestError, PortForward, SnapshotSink, Vm, VmSpec};
+use sustain_vmdriver::{Accel, GuestAgent, GuestError, MachineSpec, PortForward, SnapshotSink, Vm};
 
 /// Guest memory is small, so that copying and comparing it is fast.
 pub(crate) const MEMORY_BYTES: u64 = 128 << 20;
@@ -28,7 +28,7 @@ pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The spec of the test guest. `SUSTAIN_QEMU` overrides the QEMU program.
-pub(crate) fn spec(service: &str) -> VmSpec {
+pub(crate) fn spec(service: &str) -> MachineSpec {
     let dir = env::var_os("SUSTAIN_GUEST_DIR").map_or_else(
         || PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/guest")),
         PathBuf::from,
@@ -37,7 +37,7 @@ pub(crate) fn spec(service: &str) -> VmSpec {
     for file in [&kernel, &initramfs] {
         assert!(file.exists(), "{} is missing: run `make setup`", file.display());
     }
-    let mut spec = VmSpec::new(ServiceName::new(service).unwrap(), kernel);
+    let mut spec = MachineSpec::with_kernel(ServiceName::new(service).unwrap(), kernel);
     spec.initramfs = Some(initramfs);
     spec.memory_bytes = MEMORY_BYTES;
     spec.qemu = env::var_os("SUSTAIN_QEMU").map(PathBuf::from);
@@ -48,8 +48,8 @@ pub(crate) fn spec(service: &str) -> VmSpec {
 
 /// Like [`spec`], for tests that do not wait for a boot. It skips the KVM probe, which takes almost a second in each
 /// test process on a host where KVM does not work.
-pub(crate) fn emulated_spec(service: &str) -> VmSpec {
-    VmSpec { accel: Accel::Tcg, ..spec(service) }
+pub(crate) fn emulated_spec(service: &str) -> MachineSpec {
+    MachineSpec { accel: Accel::Tcg, ..spec(service) }
 }
 
 /// The counter's response.

@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use crate::agent::{run, wait_for_wake};
 use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};
 use crate::support::{Regions, ask, reboot, wait_for_agent, wait_for_boot};
-use sustain_vmdriver::{SnapshotScope, VmDriver, VmSpec, VmState};
+use sustain_vmdriver::{MachineSpec, SnapshotScope, VmDriver, VmState};
 
 #[test]
 #[ignore = "needs a second QEMU; make test-qemu-versions runs it"]
@@ -30,7 +30,7 @@ fn a_guest_moves_between_qemu_versions_and_back() {
     one.cpus = 2;
     let mut two = one.clone();
     two.qemu = Some(other);
-    let version = |spec: &VmSpec| {
+    let version = |spec: &MachineSpec| {
         let report = driver().check(spec).unwrap();
         println!("{} at {}: {:?}", report.qemu_version, report.qemu.display(), report.tracking);
         report.qemu_version
@@ -41,7 +41,7 @@ fn a_guest_moves_between_qemu_versions_and_back() {
 }
 
 /// Restores three times: in the other version, in the original one, and in the original one again.
-fn move_and_return(original: &VmSpec, other: &VmSpec, dir: &Path) {
+fn move_and_return(original: &MachineSpec, other: &MachineSpec, dir: &Path) {
     let run_dir = dir.join("vm");
     let mut vm = driver().start(original, &run_dir).unwrap();
     let booted = wait_for_boot(&mut *vm);

@@ -7,10 +7,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use sustain_archive::internal::{Bucket, Credentials, Location, Options, Series, SeriesName, all_series};
+use sustain_archive::{Bucket, Credentials, Location, Options, Series, SeriesName, all_series};
 use sustain_node::config::Config;
-use sustain_node::internal::{ArchiveSettings, exit, no_archive};
 use sustain_node::operations::Failure;
+use sustain_node::{ArchiveSettings, exit, no_archive};
 use sustain_proto::NodeId;
 use sustain_proto::human::decode_text;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use jiff::Zoned;
 use jiff::tz::TimeZone;
-use sustain_archive::internal::{Archived, History, Members, Namesake, Series};
-use sustain_node::internal::{exit, store_for};
+use sustain_archive::{Archived, History, Members, Namesake, Series};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, store_for};
 use sustain_proto::human::quoted;
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::ClusterKeys;

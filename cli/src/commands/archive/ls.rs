@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use jiff::tz::TimeZone;
 use serde::Serialize;
-use sustain_archive::internal::{Archived, Policies, Series};
-use sustain_node::internal::exit;
+use sustain_archive::{Archived, Policies, Series};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::NodeId;
 

@@ -11,7 +11,7 @@ pub(super) mod upload;
 mod verify;
 
 use clap::{Args, Subcommand};
-use sustain_node::internal::ArchiveCall;
+use sustain_node::ArchiveCall;
 use sustain_node::operations::Failure;
 
 use crate::confirm::Confirm;

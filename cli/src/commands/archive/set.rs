@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use sustain_archive::internal::{Keep, Location, Unpruned};
+use sustain_archive::{Keep, Location, Unpruned};
 use sustain_node::config::Duration;
-use sustain_node::internal::{ArchiveChange, ArchiveEffect, ArchiveSettings, exit, no_archive, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{ArchiveChange, ArchiveEffect, ArchiveSettings, exit, no_archive, routes};
 use sustain_proto::human::{counted, escaped};
 
 use super::access::{Access, node_settings, url_of};

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
-use sustain_archive::internal::SeriesName;
-use sustain_node::internal::{exit, read_archived};
+use sustain_archive::SeriesName;
 use sustain_node::operations::Failure;
+use sustain_node::{exit, read_archived};
 use sustain_proto::ServiceName;
 use sustain_store::{ClusterKeys, error_chain};
 use tempfile::TempDir;

@@ -1,11 +1,10 @@
 //! Finds what an operator tells `archive prune` to remove, and refuses whatever a recovery may need.
 
-use sustain_archive::internal::{ArchiveError, Namesake, Prune, Series, SeriesName, verify_snapshot};
-use sustain_node::clock;
+use sustain_archive::{ArchiveError, Namesake, Prune, Series, SeriesName, verify_snapshot};
 use sustain_node::config::Config;
 use sustain_node::definitions::{GRACE_MS, ServiceId, State};
-use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
+use sustain_node::{clock, exit};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::quoted;
 use sustain_store::limits::PREFIX_DIGITS_MIN;

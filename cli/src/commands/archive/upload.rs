@@ -1,8 +1,8 @@
 //! `snapctl archive run`: has the node upload now.
 
-use sustain_archive::internal::{Rival, Unpruned, Uploaded};
-use sustain_node::internal::{ArchiveCall, ArchiveOutcome, exit, routes};
+use sustain_archive::{Rival, Unpruned, Uploaded};
 use sustain_node::operations::Failure;
+use sustain_node::{ArchiveCall, ArchiveOutcome, exit, routes};
 use sustain_store::Progress;
 
 use crate::output::Output;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use sustain_archive::internal::{ArchiveError, Bucket, Series, Verified, verify};
-use sustain_node::internal::{ArchiveCall, exit, routes};
+use sustain_archive::{ArchiveError, Bucket, Series, Verified, verify};
 use sustain_node::operations::Failure;
+use sustain_node::{ArchiveCall, exit, routes};
 use sustain_proto::human::counted;
 use sustain_store::Progress;
 

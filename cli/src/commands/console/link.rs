@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, ConsolePart, Data,
 };
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
 

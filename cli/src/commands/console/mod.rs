@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use tokio::runtime::Builder;

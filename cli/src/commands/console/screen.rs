@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 
 use sustain_node::admin::access::ConsolePart;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::history::{Shown, plain};

@@ -13,8 +13,8 @@ use serde::Serialize;
 use sustain_node::admin::access::{
     ExportCall, ExportDecoder, ExportEvent, ExportSink, Exported, export_from_store,
 };
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::{RegionName, ServiceName, SnapshotId};
 use sustain_store::{Progress, finish_file};
 use sustain_vmdriver::{REGION_DISK, REGION_UEFI_VARIABLES};
@@ -26,9 +26,8 @@ use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
-use crate::snapshot_name;
 use crate::target::{Selection, Target};
-use crate::text;
+use crate::{snapshot_name, text};
 
 /// Write the disk of a snapshot as a qcow2 or raw image
 ///
@@ -317,7 +316,6 @@ impl Receiver<'_> {
             }
             ExportEvent::Done => self.is_done = true,
             ExportEvent::Failed(failure) => return Err(failure),
-            _ => {}
         }
         Ok(())
     }

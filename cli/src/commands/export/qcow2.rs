@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_store::Progress;
-use sustain_vmdriver::internal::{Right, tool_confinement};
+use sustain_vmdriver::{Right, tool_confinement};
 
 use crate::progress::Bar;
 

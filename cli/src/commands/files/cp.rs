@@ -6,8 +6,8 @@ use std::time::Instant;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, Args};
 use serde::Serialize;
-use sustain_inspect::internal::{CopyOptions, FileError, copy, stream};
-use sustain_node::internal::exit;
+use sustain_inspect::{CopyOptions, FileError, copy, stream};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, quoted_path};
 

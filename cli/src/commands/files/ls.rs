@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde::Serialize;
-use sustain_inspect::internal::{FileInfo, InodeKind};
+use sustain_inspect::{FileInfo, InodeKind};
 use sustain_node::operations::Failure;
 use sustain_proto::human::quoted;
 

@@ -1,8 +1,8 @@
 //! Opens the snapshot that a command reads, and knows whether that is older than asked for.
 
 use sustain_node::admin::access::{ExportCall, ExportDecoder, ExportEvent, Exported, export_from_store};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::{self, Failure};
+use sustain_node::{exit, routes};
 use sustain_store::SnapshotReader;
 
 use crate::interrupt::Interrupt;

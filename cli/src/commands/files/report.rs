@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use serde::Serialize;
-use sustain_inspect::internal::{FileError, Remark, Remarks, Volume};
-use sustain_node::internal::exit;
+use sustain_inspect::{FileError, Remark, Remarks, Volume};
+use sustain_node::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_proto::human::quoted;
 use sustain_proto::{ServiceName, SnapshotId};

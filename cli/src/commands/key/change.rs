@@ -8,8 +8,8 @@ use serde_json::json;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, give_secret, load_secrets, replace_secrets, save, save_secrets};
 use sustain_node::definitions::{KeyChange, MemberState};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 use sustain_store::{ChangeKeyError, Secret, Secrets, error_chain};
 

@@ -9,8 +9,8 @@ use clap::Args;
 use serde_json::json;
 use sustain_node::config::{Config, SecretError, save_secrets};
 use sustain_node::definitions::{Exported, RecoveryFile};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 use sustain_store::{Secrets, finish_file};
 
@@ -121,7 +121,7 @@ pub(crate) fn write_recovery_file(
     selection: &Selection,
     output: &Output,
 ) -> Result<Export, Failure> {
-    let (_, settings) = selection.load_settings()?;
+    let (_, settings) = selection.load_config()?;
     let keys = settings.cluster_keys().map_err(|error| secret_failure(&error))?;
     if keys.secrets.is_none() {
         return Err(Failure::new(exit::KEY, format!("{} does not have the cluster's secret", settings.name))
@@ -148,7 +148,7 @@ pub(crate) fn write_recovery_file(
             output.message(&format!("note: the other nodes learn of this export later: {}", failure.error));
         }
     }
-    Ok(Export { cluster: settings.cluster.clone(), missing })
+    Ok(Export { cluster: settings.cluster, missing })
 }
 
 /// Tells the node with this key file that the operator has a recovery file. The node may run as another user.

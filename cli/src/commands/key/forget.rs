@@ -7,8 +7,8 @@ use serde_json::json;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, load_secrets, replace_secrets};
 use sustain_node::definitions::StoredDefinitions;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::{KeyId, ServiceName};
 use sustain_store::{Secret, Secrets, ServiceKeys};
 

@@ -1,8 +1,8 @@
 //! `snapctl key list`: lists keys and their use.
 
 use clap::Args;
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 use sustain_store::{KeyInfo, ServiceKeys};
 

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use sustain_node::config::{Config, SecretError, load_secrets};
 use sustain_node::definitions::StoredDefinitions;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;

@@ -9,13 +9,12 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use sustain_gossip::NodeKey;
-use sustain_gossip::internal::{Departure, SecretFile};
-use sustain_node::config::{NodeSettings, load_secrets};
-use sustain_node::internal::ArchiveSettings;
+use sustain_gossip::{Departure, NodeKey, SecretFile};
+use sustain_node::ArchiveSettings;
+use sustain_node::config::{Config, load_secrets};
 
 /// Erases what it can if the node's roster has its removal, and describes that. The node must not be running.
-pub(super) async fn run(config: &NodeSettings) -> Option<String> {
+pub(super) async fn run(config: &Config) -> Option<String> {
     let own = config.own()?;
     let key = NodeKey::load(&config.key_file).ok().filter(|key| key.node_id() == own.id)?;
     let others = config.nodes.iter().filter(|node| node.id != own.id);

@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use clap::Args;
 use sd_notify::NotifyState;
-use sustain_node::config::{self, NodeConfig, NodeSettings};
-use sustain_node::internal::exit;
+use sustain_node::config::{self, Config, NodeConfig};
 use sustain_node::operations::Failure;
-use sustain_node::{Daemon, DaemonError};
+use sustain_node::{Daemon, DaemonError, exit};
 use sustain_store::error_chain;
 use sustain_vmdriver::QemuDriver;
 use tokio::signal::unix::{self, Signal, SignalKind};
@@ -44,7 +43,7 @@ pub(crate) struct NodeArgs {
 }
 
 pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Result<u8, Failure> {
-    let (path, config) = selection.load_settings()?;
+    let (path, config) = selection.load_config()?;
     crate::tilde::check_node(&config)?;
     switch_to_daemon_user(&config)?;
     if let Some(cores) = config.share.cores {
@@ -57,7 +56,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     let outcome = runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();
-        let daemon = match Daemon::start_with(config.clone(), Arc::new(QemuDriver::default())).await {
+        let daemon = match Daemon::start(config.clone(), Arc::new(QemuDriver::default())).await {
             Ok(daemon) => daemon,
             // A node that has erased its secrets fails before it reads of its removal.
             Err(error) => return Err(erasure::run(&config).await.map_or_else(|| failure(&error), removed)),
@@ -126,11 +125,11 @@ struct Hangups {
     on_terminal: bool,
     path: PathBuf,
     /// The configuration in effect.
-    config: NodeSettings,
+    config: Config,
 }
 
 impl Hangups {
-    fn watch(path: PathBuf, config: NodeSettings) -> Result<Self, Failure> {
+    fn watch(path: PathBuf, config: Config) -> Result<Self, Failure> {
         let signals = unix::signal(SignalKind::hangup());
         let signals = signals
             .map_err(|error| Failure::new(exit::FAILURE, format!("cannot watch for signals: {error}")))?;
@@ -144,7 +143,7 @@ impl Hangups {
                 return;
             }
             let path = self.path.display();
-            match config::load_settings(&self.path) {
+            match config::load(&self.path) {
                 Ok(found) if !daemon.reload(&found) => tracing::warn!(
                     config = %path,
                     "SIGHUP: the configuration has changed; restart the node to apply it"

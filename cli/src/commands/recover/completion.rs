@@ -9,7 +9,7 @@ use serde_json::json;
 use sustain_gossip::replace_file;
 use sustain_node::config::Config;
 use sustain_node::definitions::{RecoveryFile, StoredDefinitions};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -59,8 +59,7 @@ impl Incomplete {
         download: &Download<'_>,
         file: &RecoveryFile,
     ) -> Result<u8, Failure> {
-        let settings = crate::target::load(self.config.clone())?.1;
-        let config = settings.config;
+        let config = crate::target::load(self.config.clone())?.1;
         let store = &config.store;
         refuse_running(store).map_err(|failure| failure.with_hint("stop it while the service is added"))?;
         check_untouched(&config, plan, file)?;
@@ -78,7 +77,7 @@ impl Incomplete {
         survey::add_losses(&mut found, &shortfall.services);
         for found in found.iter_mut().filter(|it| !it.is_lost()) {
             self.services.remove(&found.service);
-            found.needs_allow = &stored.consents(&found.service) - &settings.options.allow;
+            found.needs_allow = &stored.consents(&found.service) - &config.allow;
             if !stored.has(&found.service) {
                 found.outcome = survey::Outcome::DataOnly;
             }

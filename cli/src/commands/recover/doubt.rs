@@ -1,8 +1,8 @@
 //! Refuses to choose between histories of which either may be the real one.
 
 use jiff::tz::TimeZone;
-use sustain_archive::internal::{History, Series};
-use sustain_node::internal::exit;
+use sustain_archive::{History, Series};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use crate::commands::archive::choice::{Catalog, Choice};

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::fs;
 use std::path::Path;
 
-use sustain_archive::internal::{ArchiveError, Archived, Fetch, Series, check_key, fetch_definitions};
+use sustain_archive::{ArchiveError, Archived, Fetch, Series, check_key, fetch_definitions};
 use sustain_node::definitions::StoredDefinitions;
-use sustain_node::internal::{exit, import_definition, open_unlocked, store_for};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, import_definition, open_unlocked, store_for};
 use sustain_proto::{PinName, ServiceName, SnapshotId};
 use sustain_store::{ClusterKeys, PinError, Progress, Store};
 

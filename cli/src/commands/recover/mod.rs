@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
-use sustain_archive::internal::{Bucket, Options, is_archive_folder};
+use sustain_archive::{Bucket, Options, is_archive_folder};
 use sustain_gossip::{NodeKey, replace_file};
 use sustain_node::config::{NodeConfig, save_secrets};
 use sustain_node::definitions::RecoveryFile;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::Details;
 use sustain_proto::address::Address;
@@ -214,8 +214,7 @@ fn recover(
             && found.iter().any(|it| it.service == *name && it.outcome == Outcome::Resumes)
     };
     let own = write_secrets(directory, file, details)?;
-    let text = file.configuration(&own, addresses.listen(own.address, &[]), is_kept);
-    let text = toml::to_string(&addresses.options).and_then(|options| Ok(options + &text?));
+    let text = file.configuration(&own, addresses.listen(own.address, &[]), &addresses.further, is_kept);
     let text = text.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     for found in &mut found {
         found.needs_allow = &stored.consents(&found.service) - &args.node.allowed();

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::Serialize;
-use sustain_archive::internal::Archived;
+use sustain_archive::Archived;
 use sustain_node::config::Consent;
 use sustain_node::definitions::{RecoveryFile, State, StoredDefinitions};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::{ErrorKind, KeySource, Store, StoreOptions};

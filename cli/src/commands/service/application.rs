@@ -7,8 +7,8 @@ use clap::{ArgGroup, Args};
 use sustain_node::admin::ServiceCall;
 use sustain_node::admin::services::{Changed, DeleteCall, SetCall};
 use sustain_node::config::{self, Bytes, ProbeConfig, ServiceSpec};
-use sustain_node::internal::{appliance_probe, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{appliance_probe, exit, routes};
 use sustain_proto::human::escaped;
 
 use crate::commands::exec::variable;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use sustain_node::add_arguments;
 use sustain_node::config::ServiceSettings;
-use sustain_node::internal::add_arguments;
 use sustain_proto::human::quoted;
 
 /// Returns the command that adds an equivalent service to `config`. Settings without an option keep their defaults.

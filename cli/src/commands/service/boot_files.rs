@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 use rustix::fs::{SeekFrom, seek};
 use sustain_node::admin::services::{CreateCall, upload};
 use sustain_node::config::{BootFile, ServiceSpec};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
+use sustain_vmdriver::check_not_in_use;
 use sustain_vmdriver::images::{self, ImportError};
-use sustain_vmdriver::internal::check_not_in_use;
 use tokio::sync::mpsc;
 
 use super::host::check_kernel;

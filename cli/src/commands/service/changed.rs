@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use sustain_node::admin::services::{Changed, Editable};
 use sustain_node::config::ServiceSettings;
 use sustain_node::definitions::MemberState;
-use sustain_node::internal::{NodeReport, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{NodeReport, routes};
 use sustain_proto::ServiceName;
 
 use super::forward::GuestPorts;

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use sustain_node::admin::services::ServiceView;
-use sustain_node::config::{Config, NodeSettings, ServiceSettings};
+use sustain_node::config::{Config, ServiceSettings};
 use sustain_node::definitions::State;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -42,9 +42,9 @@ pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Re
         proposals.into_iter().map(|proposal| (proposal.config, proposal.service)).collect()
     } else {
         let mut wanted = Vec::new();
-        for (_, config) in selection.load_all_settings()? {
+        for (_, config) in selection.load_configs()? {
             let services = chosen(&config, args.name.as_ref())?;
-            wanted.extend(services.into_iter().map(|service| (config.config.clone(), service)));
+            wanted.extend(services.into_iter().map(|service| (config.clone(), service)));
         }
         wanted
     };
@@ -88,7 +88,7 @@ fn difference(
     Some(format!("its definition differs from that on {}: {what}", node.name))
 }
 
-fn chosen(config: &NodeSettings, name: Option<&ServiceName>) -> Result<Vec<ServiceSettings>, Failure> {
+fn chosen(config: &Config, name: Option<&ServiceName>) -> Result<Vec<ServiceSettings>, Failure> {
     let wanted = |service: &ServiceSettings| name.is_none_or(|name| service.name == *name);
     let is_active = |view: &ServiceView| view.definition.as_ref().is_some_and(|it| it.state == State::Active);
     let created = created_services(config).into_iter().filter(is_active).filter_map(|view| view.settings);

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use clap::Args;
 use serde::Serialize;
 use sustain_node::config::{ClientAddresses, Config, ServiceOptions, ServiceSettings};
-use sustain_node::internal::routes;
 use sustain_node::operations::Failure;
+use sustain_node::routes;
 
 use super::durability::ask_members;
 use super::options::assign;

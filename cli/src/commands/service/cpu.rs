@@ -1,10 +1,10 @@
 //! The values `common` and `portable` of the option `--cpu`.
 
 use sustain_node::config::ServiceSpec;
-use sustain_node::internal::routes::{self, Warned};
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, Warned};
 use sustain_proto::human::escaped;
-use sustain_vmdriver::internal::CommonCpu;
+use sustain_vmdriver::CommonCpu;
 
 use crate::client::Client;
 use crate::output::Output;

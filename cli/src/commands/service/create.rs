@@ -8,13 +8,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use clap::builder::ArgPredicate;
 use serde::Serialize;
-use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
 use sustain_node::admin::{MoveCall, Moving};
 use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
-use sustain_node::internal::into_spec;
-use sustain_node::internal::{NodeReport, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{NodeReport, Standby, exit, routes};
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
 use sustain_store::Progress;
@@ -211,7 +209,7 @@ impl CreateArgs {
         }
         let probe = service.config.probe.take();
         self.spec.apply(&mut service)?;
-        let mut spec = into_spec(service);
+        let mut spec = ServiceSpec::from(service);
         if let Some(application) = application {
             application.configure(&mut spec)?;
         }
@@ -366,7 +364,7 @@ impl Steps<'_> {
             let current = service.filter(|service| service.status.durable_seq.unwrap_or(0) >= seq_min);
             created.durable_survives = current.and_then(|service| service.status.durable_survives);
             let reachable = node.reachable_stores().count();
-            let site = service.and_then(|service| service.health.site.as_ref());
+            let site = service.and_then(|service| service.status.site.as_ref());
             // A service that has just started may not know yet which nodes are reachable.
             let is_cut_off = site.is_some_and(|site| {
                 site.is_cut_off && !node.reachable_stores().any(|peer| peer.domain != site.domain)
@@ -375,7 +373,7 @@ impl Steps<'_> {
                 let site = site.filter(|site| is_cut_off || site.is_only_site);
                 created.changed.warnings.extend(site.map(ToString::to_string));
                 let is_reachable = |standby: &&Standby| node.reachable_stores().any(|it| it.id == standby.id);
-                let standbys = service.iter().flat_map(|service| &service.health.standbys);
+                let standbys = service.iter().flat_map(|service| &service.status.standbys);
                 let unready = standbys.filter(is_reachable).filter_map(|standby| {
                     Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
                 });

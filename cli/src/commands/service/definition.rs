@@ -8,9 +8,8 @@ use sustain_node::config::{
     Bytes, ClientAddresses, CommandConfig, Config, DriverKind, DurabilityMode, Duration, ForwardConfig,
     MergeConfig, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType, VmConfig,
 };
-use sustain_node::internal::default_service;
-use sustain_node::internal::exit;
 use sustain_node::operations::{Failure, is_process_relative};
+use sustain_node::{default_service, exit};
 use sustain_proto::ServiceName;
 use sustain_proto::address::is_placeholder;
 use sustain_proto::human::quoted_path;

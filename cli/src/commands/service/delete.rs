@@ -3,8 +3,8 @@
 use clap::Args;
 use sustain_node::admin::services::{DeleteCall, Editable};
 use sustain_node::definitions::{MemberState, State};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
 
 use super::changed::{describe_members, editable};

@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use clap::Args;
 use sustain_node::config::{Duration, ServiceConfig};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 #[derive(Debug, Args)]

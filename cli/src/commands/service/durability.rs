@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
-use sustain_node::internal::routes::{self, Get};
-use sustain_node::internal::{ServiceReport, exit};
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, Get};
+use sustain_node::{ServiceReport, exit};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
@@ -80,19 +80,19 @@ pub(super) fn await_switch(
             "a majority of the voters has the service's state; its clients wait too",
         ),
     };
-    let is_pending = |service: &ServiceReport| match service.health.guarantee {
+    let is_pending = |service: &ServiceReport| match service.status.guarantee {
         _ if mode == DurabilityMode::Async => service.has_log(),
         // Synchronous mode keeps the promise of disk mode too.
         Some(guarantee) => guarantee != mode && guarantee != DurabilityMode::Sync,
         // An older daemon tells no more than this.
-        None => mode == DurabilityMode::Sync && service.health.disk_only,
+        None => mode == DurabilityMode::Sync && service.status.disk_only,
     };
     let began = Instant::now();
     let mut is_announced = false;
     loop {
         let node = client.status()?;
         // Only an established primary tells whether the voters have its guest's memory.
-        let is_stopped = node.service(name).is_none_or(|it| it.health.power == Some(PowerState::Stopped));
+        let is_stopped = node.service(name).is_none_or(|it| it.status.power == Some(PowerState::Stopped));
         let has_primary = is_stopped || node.verdict(name).is_some_and(|verdict| verdict.is_serving);
         let is_known = has_primary || former != DurabilityMode::Disk || mode != DurabilityMode::Sync;
         if is_known && !node.service(name).is_some_and(is_pending) {

@@ -1,7 +1,7 @@
 //! The warnings that a command gives before it changes a service.
 
 use sustain_node::config::ServiceSpec;
-use sustain_node::internal::routes;
+use sustain_node::routes;
 
 use super::explain::marked;
 use crate::client::Client;

@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use sustain_node::config::{ForwardConfig, UdpForward};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_vmdriver::limits::FORWARDS_MAX;
 

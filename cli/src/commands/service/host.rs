@@ -8,8 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sustain_node::config::ServiceSettings;
-use sustain_node::internal::tracking_warning;
-use sustain_node::{driver_of, machine_of};
+use sustain_node::{driver_of, tracking_warning};
 use sustain_proto::human::counted;
 use sustain_store::error_chain;
 use sustain_vmdriver::{Accel, CheckError, CheckReport, QemuDriver, VmDriver, inspect_image};
@@ -38,7 +37,7 @@ pub(super) fn check_host(service: &ServiceSettings) -> HostReport {
         view.warnings.push(format!("{warning}; shut that VM down before the service first starts"));
     }
     let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
-    match driver_of(service, &vms).check_machine(&machine_of(service)) {
+    match driver_of(service, &vms).check(&service.machine()) {
         Ok(mut report) => {
             report.boot_problem.take_if(|_| service.is_created);
             // A bad image was already reported above.

@@ -5,8 +5,8 @@ use std::num::NonZeroU16;
 
 use clap::Args;
 use sustain_node::config::{Hostname, ServiceSettings};
-use sustain_node::internal::{exit, shared_ports};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, shared_ports};
 
 /// Options of `service create` and `set`.
 #[derive(Debug, Args)]

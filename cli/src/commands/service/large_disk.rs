@@ -4,7 +4,7 @@
 //! system stays intact, but no longer mounts. The largest disk is the way out, because it leaves them almost 2 TiB.
 
 use sustain_node::config::ServiceSpec;
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::limits::DISK_BYTES_MAX;
@@ -35,7 +35,7 @@ pub(super) fn check_growth(
         return Ok(());
     }
     let status = client.status()?;
-    let present_bytes = status.service(name).and_then(|service| service.health.hardware.as_ref()?.disk_bytes);
+    let present_bytes = status.service(name).and_then(|service| service.status.hardware.as_ref()?.disk_bytes);
     if present_bytes.is_some_and(|present| present >= disk_bytes) {
         return Ok(());
     }
@@ -75,7 +75,7 @@ pub(super) fn check_pending_growth(
 ) -> Result<(), Failure> {
     let status = client.status()?;
     let application = status.service(name).filter(|service| service.overview.application.is_some());
-    match application.and_then(|service| service.health.next_hardware.as_ref()?.disk_bytes) {
+    match application.and_then(|service| service.status.next_hardware.as_ref()?.disk_bytes) {
         Some(disk_bytes) => check_growth(client, name, disk_bytes, selection, output),
         None => Ok(()),
     }

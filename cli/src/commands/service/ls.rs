@@ -10,9 +10,9 @@ use sustain_node::config::{
     ServiceType, UdpForward,
 };
 use sustain_node::definitions::{Conflict, State};
-use sustain_node::internal::{NodeReport, exit, routes};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
+use sustain_node::{NodeReport, exit, routes};
 use sustain_proto::ServiceName;
 
 use super::hostnames::is_shared;
@@ -161,7 +161,7 @@ impl Row {
 }
 
 pub(super) fn run(_args: LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let (_, config) = selection.load_settings()?;
+    let (_, config) = selection.load_config()?;
     let node = or_warn(daemon_status(&config), output);
     let views = if node.is_some() { views(&Client::new(config.admin_socket.clone()))? } else { Vec::new() };
     let view_of =

@@ -3,9 +3,8 @@
 use clap::Args;
 use serde::Serialize;
 use sustain_node::config::{Bytes, Duration, ServiceSettings, ServiceSpec};
-use sustain_node::internal::exit;
-use sustain_node::internal::{self, AssignError};
 use sustain_node::operations::Failure;
+use sustain_node::{AssignError, exit};
 use sustain_store::error_chain;
 
 use super::definition::absolute;
@@ -124,7 +123,7 @@ pub(super) struct SpecArgs {
 
 /// Stores each option that was given in the setting that has the name of its field.
 pub(super) fn assign(service: &mut ServiceSettings, options: &impl Serialize) -> Result<(), Failure> {
-    let what = match internal::assign(service, options) {
+    let what = match sustain_node::assign(service, options) {
         Ok(()) => return Ok(()),
         Err(AssignError::NoVm) => {
             format!("{} runs through the command driver, and has no virtual hardware", service.name)

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{Outcome, PowerAction, PowerCall, TakeOverCall};
-use sustain_node::internal::{ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{ServiceReport, exit, routes};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 

@@ -4,8 +4,8 @@ use std::num::NonZeroU16;
 
 use clap::Args;
 use sustain_node::config::{Duration, ProbeConfig, ServiceSpec};
-use sustain_node::internal::{appliance_probe, exit};
 use sustain_node::operations::Failure;
+use sustain_node::{appliance_probe, exit};
 
 /// The default interval and timeout on the LAN, where each probe starts programs in the guest.
 const LAN_TIME: Duration = Duration::from_millis(30_000);

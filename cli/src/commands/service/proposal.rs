@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use sustain_node::config::{Config, EditError, ServiceSettings, overlap, parse_settings};
-use sustain_node::internal::{add_new_service, exit};
+use sustain_node::config::{Config, EditError, ServiceSettings, add_service, overlap, parse};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -55,7 +55,7 @@ pub(super) fn propose(
         }
         durability::check_mode(&service)?;
         let text = read_config(&path)?;
-        let (text, service) = add_new_service(&text, &path, &service, &definition.omitted_keys())
+        let (text, service) = add_service(&text, &path, &service, &definition.omitted_keys())
             .map_err(|error| edit_failure(&error))?;
         durability::check_for_file(&config, &service)?;
         clients::check_for_file(&config, &service)?;
@@ -95,7 +95,7 @@ fn reject_mixed_clusters(configs: &[(PathBuf, Config)]) -> Result<(), Failure> {
 /// Rejects two listeners with the same address on one machine: the node that starts second would exit.
 fn reject_collisions(proposals: &[Proposal]) -> Result<(), Failure> {
     let services = |proposal: &Proposal| {
-        let node = parse_settings(&proposal.text, &proposal.path);
+        let node = parse(&proposal.text, &proposal.path);
         node.map(|node| node.file_services())
             .map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))
     };

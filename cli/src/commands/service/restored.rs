@@ -4,8 +4,8 @@
 
 use serde::de::DeserializeOwned;
 use sustain_node::admin::services::{Editable, SetCall};
-use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, routes};
 
 use super::changed::{describe_ports, editable};
 use super::explain::marked;

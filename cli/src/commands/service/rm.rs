@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use sustain_node::config::{Config, remove_service, save};
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;

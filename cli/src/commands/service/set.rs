@@ -11,9 +11,8 @@ use sustain_node::config::{
     Bytes, DurabilityMode, Duration, Hostname, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec,
     ServiceType,
 };
-use sustain_node::internal::{exit, routes};
-use sustain_node::internal::{into_spec, names_hardware};
 use sustain_node::operations::Failure;
+use sustain_node::{exit, names_hardware, routes};
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
 
@@ -193,7 +192,7 @@ impl SetArgs {
             return Err(Failure::new(exit::USAGE, format!("{} has no ISO image to eject", self.name)));
         }
         assign(&mut settings, &self.vm)?;
-        *spec = into_spec(settings);
+        *spec = ServiceSpec::from(settings);
         if let Some(OrKeyword(probe)) = &self.probe {
             super::probe::choose(spec, probe.clone());
         }
@@ -266,7 +265,7 @@ fn describe_addresses(new: &ServiceSettings, old: &ServiceSettings) -> String {
 
 /// Whether the service runs with other hardware than its settings describe.
 fn is_pending(client: &Client, name: &ServiceName) -> Result<bool, Failure> {
-    Ok(client.status()?.service(name).is_some_and(|service| service.health.needs_restart()))
+    Ok(client.status()?.service(name).is_some_and(|service| service.status.needs_restart()))
 }
 
 /// Names the hardware that a restart would change, or nothing if the command needs no restart.
@@ -454,7 +453,7 @@ mod tests {
     fn an_application_returns_to_the_probe_of_its_appliance() {
         let mut spec = spec();
         spec.options.compose = true;
-        spec.service.probe = Some(sustain_node::internal::appliance_probe());
+        spec.service.probe = Some(sustain_node::appliance_probe());
         let before = spec.clone();
         set(&mut spec, "--probe http:/").unwrap();
         assert_eq!(spec.service.probe.as_ref().unwrap().port, None);

@@ -7,9 +7,9 @@ use serde::Serialize;
 use sustain_node::admin::lifecycle::Outcome;
 use sustain_node::admin::services::{Changed, SetCall};
 use sustain_node::config::ServiceSpec;
-use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, UpdateCall};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, UpdateCall};
 use sustain_proto::{PinName, ServiceName};
 
 use super::application::ApplicationArgs;

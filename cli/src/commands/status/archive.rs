@@ -1,7 +1,7 @@
 //! The off-site archive in `snapctl status`.
 
 use sustain_node::config::Duration;
-use sustain_node::internal::{ArchiveDrills, ArchiveReport};
+use sustain_node::{ArchiveDrills, ArchiveReport};
 
 use super::section;
 use crate::commands::archive::upload::{describe_rival, why_unpruned};

@@ -12,9 +12,9 @@ use clap::Args;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use sustain_node::admin::services::ServiceView;
-use sustain_node::internal::routes::{self, StatusQuery};
-use sustain_node::internal::{NodeReport, ServiceReport, exit, losses};
 use sustain_node::operations::Failure;
+use sustain_node::routes::{self, StatusQuery};
+use sustain_node::{NodeReport, ServiceReport, exit, losses};
 use sustain_proto::NodeId;
 use sustain_proto::human::{counted, escaped};
 use sustain_proto::wire::PowerState;
@@ -142,19 +142,19 @@ pub(super) fn name_of(node: &NodeReport, id: NodeId) -> String {
 }
 
 /// What a service is doing, in a word.
-pub(super) fn state(ServiceReport { status, health, .. }: &ServiceReport) -> &'static str {
-    let power = health.power.map(|power| power.as_str());
+pub(super) fn state(ServiceReport { status, .. }: &ServiceReport) -> &'static str {
+    let power = status.power.map(|power| power.as_str());
     // An older primary reports no power state.
     power.unwrap_or(if status.server.is_some() { "running" } else { "no primary" })
 }
 
 /// The hardware that takes effect at the next boot.
-pub(super) fn pending_restart(ServiceReport { health, .. }: &ServiceReport) -> Option<String> {
-    if !health.needs_restart() {
+pub(super) fn pending_restart(ServiceReport { status, .. }: &ServiceReport) -> Option<String> {
+    if !status.needs_restart() {
         return None;
     }
-    let now = health.hardware.as_ref()?;
-    let next = health.next_hardware.as_ref()?;
+    let now = status.hardware.as_ref()?;
+    let next = status.next_hardware.as_ref()?;
     let changes = [
         (next.memory_bytes != now.memory_bytes, format!("{} of memory", text::bytes(next.memory_bytes))),
         (next.uses_kvm == Some(true) && now.uses_kvm != Some(true), "KVM".to_owned()),
@@ -167,6 +167,6 @@ pub(super) fn pending_restart(ServiceReport { health, .. }: &ServiceReport) -> O
     let changes: Vec<String> =
         changes.into_iter().filter_map(|(differs, what)| differs.then_some(what)).collect();
     let what = if changes.is_empty() { "new hardware".to_owned() } else { changes.join(", ") };
-    let command = if health.power == Some(PowerState::Stopped) { "start" } else { "restart" };
-    Some(format!("pending until `snapctl service {command} {}`: {what}", health.service))
+    let command = if status.power == Some(PowerState::Stopped) { "start" } else { "restart" };
+    Some(format!("pending until `snapctl service {command} {}`: {what}", status.service))
 }

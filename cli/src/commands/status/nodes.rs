@@ -1,9 +1,9 @@
 //! The cluster's nodes in `snapctl status`.
 
-use sustain_gossip::internal::is_witness;
+use sustain_gossip::is_witness;
 use sustain_gossip::membership::Health;
+use sustain_node::PeerReport;
 use sustain_node::admin::{PeerView, RemovedView, ShutOutView};
-use sustain_node::internal::PeerReport;
 use sustain_proto::human::counted;
 
 use super::{Detail, Report, section, table_lines};
@@ -144,8 +144,7 @@ mod tests {
 
     #[test]
     fn lost_nodes_are_listed_with_their_downtime() {
-        let mut path = PeerPath::default();
-        path.relay = Some("shed".to_owned());
+        let path = PeerPath { relay: Some("shed".to_owned()), ..PeerPath::default() };
         let attic = PeerReport { view: peer("attic", true), path, drained: false, granted_ports: None };
         let cellar = PeerReport {
             view: peer("cellar", false),

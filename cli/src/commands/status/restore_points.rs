@@ -1,6 +1,6 @@
 //! The dated restore points of a service in `snapctl status`.
 
-use sustain_node::internal::RestorePoint;
+use sustain_node::RestorePoint;
 use sustain_proto::ServiceName;
 
 use super::{Detail, Report, section, table_lines};

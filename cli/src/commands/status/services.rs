@@ -3,8 +3,10 @@
 use std::cmp::Reverse;
 
 use sustain_node::config::DurabilityMode;
-use sustain_node::internal::{Failover, NodeReport, Port, Protocol, PublicEntryReport, ServiceReport};
-use sustain_node::{ConflictKind, Finding, LogStatus, Problem, RestoreProof, Unmerged};
+use sustain_node::{
+    ConflictKind, Failover, Finding, LogStatus, NodeReport, Port, Problem, Protocol, PublicEntryReport,
+    RestoreProof, ServiceReport, Unmerged,
+};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::counted;
 
@@ -21,7 +23,7 @@ const THIS_COMMAND: &str = "snapctl status";
 pub(super) fn paragraphs(report: &Report) -> Vec<Vec<String>> {
     let mut paragraphs = vec![verdicts(report)];
     for service in &report.node.services {
-        let heading = format!("{} ({}, {})", service.name(), service.health.durability, state(service));
+        let heading = format!("{} ({}, {})", service.name(), service.status.durability, state(service));
         paragraphs.push(section(heading, &Section { report, service }.lines()));
     }
     if report.detail == Detail::Verbose && !report.node.services.is_empty() {
@@ -101,7 +103,7 @@ impl Section<'_> {
             self.service.overview.restore_points.as_deref(),
         ));
         if self.report.detail == Detail::Verbose {
-            lines.extend(self.service.health.log.iter().flat_map(describe_log));
+            lines.extend(self.service.status.log.iter().flat_map(describe_log));
         }
         lines
     }
@@ -136,7 +138,7 @@ impl Section<'_> {
         let ago = self.report.ago(*time_ms);
         let place = if from == to { format!("restored on {to}") } else { format!("from {from} to {to}") };
         let boot =
-            if self.service.health.durability == DurabilityMode::Disk { ", not counting a boot" } else { "" };
+            if self.service.status.durability == DurabilityMode::Disk { ", not counting a boot" } else { "" };
         Some(format!("last failover: {date} ({ago}), {place} after {}{boot}", text::millis(*outage_ms)))
     }
 
@@ -151,33 +153,33 @@ impl Section<'_> {
             lines.push("the guest is paused because its disk cannot be read or written".to_owned());
         }
         if self.service.status.snapshot_late {
-            let effect = match self.service.health.durability {
+            let effect = match self.service.status.durability {
                 DurabilityMode::Sync | DurabilityMode::Disk => "the log cannot be truncated",
                 _ => "changes since then exist on this node only",
             };
             let age = self.service.status.snapshot_age_ms.map(text::millis);
             lines.extend(age.map(|age| format!("no snapshot for {age}; {effect}")));
         }
-        if self.service.health.handing_over {
+        if self.service.status.handing_over {
             lines.push("the primary is handing the service over".to_owned());
         }
-        if self.service.health.disk_only && self.service.health.durability == DurabilityMode::Sync {
+        if self.service.status.disk_only && self.service.status.durability == DurabilityMode::Sync {
             lines.push(
                 "only synced writes are protected, until the voters have the guest's memory".to_owned(),
             );
         }
-        if self.service.health.leaving_sync {
+        if self.service.status.leaving_sync {
             let what = "some acknowledged writes are only in the log, until a snapshot reaches another node";
             lines.push(what.to_owned());
         }
-        lines.extend(self.service.health.warnings.iter().map(|what| format!("warning: {what}")));
+        lines.extend(self.service.status.warnings.iter().map(|what| format!("warning: {what}")));
         lines
     }
 
     /// Names the programs that have loaded the service on its standbys.
     fn proofs(&self) -> Option<String> {
         let mut passed = Vec::new();
-        for standby in self.service.health.standbys.iter().filter(|standby| standby.obstacle.is_none()) {
+        for standby in self.service.status.standbys.iter().filter(|standby| standby.obstacle.is_none()) {
             if let Some(RestoreProof::Passed(program)) = &standby.proof {
                 passed.push(format!("{} ({program})", standby.node));
             }
@@ -188,12 +190,12 @@ impl Section<'_> {
     /// Lists the standbys and voters that cannot do their part.
     fn obstacles(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for standby in &self.service.health.standbys {
+        for standby in &self.service.status.standbys {
             if let Some(why) = &standby.obstacle {
                 lines.push(format!("{} cannot take over: {why}", standby.node));
             }
         }
-        for voter in self.service.health.log.iter().flat_map(|log| &log.voters) {
+        for voter in self.service.status.log.iter().flat_map(|log| &log.voters) {
             if let Some(why) = &voter.obstacle {
                 lines.push(format!("{} does not follow the log: {why}", voter.name));
             }
@@ -209,13 +211,13 @@ impl Section<'_> {
             None => "this node has no snapshot of it".to_owned(),
         };
         let mut lines = Vec::new();
-        for conflict in &self.service.health.conflicts {
+        for conflict in &self.service.status.conflicts {
             let kind = if conflict.kind == ConflictKind::Rollback { "rollback" } else { "conflict" };
             let branch = format!("the branch of {}, up to snapshot {}", conflict.node, conflict.seq);
             lines.push(format!("{kind}: to continue from {branch}: {}", keep(conflict.snapshot)));
         }
-        if !self.service.health.conflicts.is_empty() {
-            lines.push(format!("to keep the running branch: {}", keep(self.service.health.running_snapshot)));
+        if !self.service.status.conflicts.is_empty() {
+            lines.push(format!("to keep the running branch: {}", keep(self.service.status.running_snapshot)));
         }
         for Unmerged { node, seq } in &self.service.status.unmerged {
             let branch = format!("the branch of {}, up to snapshot {seq}", name_of(&self.report.node, *node));
@@ -231,7 +233,7 @@ impl Section<'_> {
 
     fn notes(&self) -> Vec<String> {
         let mut lines = Vec::from_iter(pending_restart(self.service));
-        if let Some(site) = &self.service.health.site {
+        if let Some(site) = &self.service.status.site {
             // The verdict already says whether the durable data survives the loss of the site.
             if site.is_cut_off || self.report.detail == Detail::Verbose {
                 lines.push(site.to_string());

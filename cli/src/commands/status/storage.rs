@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use sustain_gossip::internal::is_witness;
-use sustain_gossip::{KeepingStatus, NewestKept};
-use sustain_node::ScrubStatus;
-use sustain_node::internal::NodeReport;
+use sustain_gossip::{NewestKept, ReplicationStatus, is_witness};
+use sustain_node::{NodeReport, ScrubStatus};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 
@@ -72,7 +70,7 @@ pub(super) fn files_table(node: &NodeReport) -> Vec<String> {
 }
 
 /// Describes what the node stores and lacks.
-fn replication_lines(keeping: &KeepingStatus, detail: Detail) -> Vec<String> {
+fn replication_lines(keeping: &ReplicationStatus, detail: Detail) -> Vec<String> {
     let mut lines = Vec::new();
     if detail == Detail::Verbose || keeping.margin < 0 || keeping.short_bytes > 0 {
         lines.push(describe_share(keeping));
@@ -107,7 +105,7 @@ fn level_lines(node: &NodeReport) -> Vec<String> {
 }
 
 /// Describes this node's share of the replicated data.
-fn describe_share(keeping: &KeepingStatus) -> String {
+fn describe_share(keeping: &ReplicationStatus) -> String {
     let mut text = format!("this node stores {} as packs", text::bytes(keeping.pack_bytes));
     if keeping.needed > 1 || keeping.fragment_bytes > 0 {
         let index = keeping.index.map_or_else(|| "none yet".to_owned(), |index| index.to_string());
@@ -130,7 +128,7 @@ fn describe_share(keeping: &KeepingStatus) -> String {
 }
 
 /// Describes the redundancy that this node and its neighbours have above or below the target.
-fn describe_margin(keeping: &KeepingStatus) -> String {
+fn describe_margin(keeping: &ReplicationStatus) -> String {
     let (one, several) = if keeping.needed > 1 { ("fragment", "fragments") } else { ("copy", "copies") };
     let count = counted(keeping.margin.unsigned_abs(), one, several);
     match keeping.margin {
@@ -184,7 +182,7 @@ mod tests {
             (6, 0, "this node and its neighbours hold exactly what they need"),
             (6, -2, "this node and its neighbours lack 2 fragments: redundancy is below the target"),
         ] {
-            let status = KeepingStatus { needed, margin, ..KeepingStatus::default() };
+            let status = ReplicationStatus { needed, margin, ..ReplicationStatus::default() };
             let is_shown = |detail| replication_lines(&status, detail).concat().contains(expected);
             assert!(is_shown(Detail::Verbose), "{expected}");
             assert_eq!(is_shown(Detail::Brief), margin < 0, "{expected}");

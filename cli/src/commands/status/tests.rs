@@ -1,7 +1,7 @@
 //! Tests of the status text, made from a daemon's JSON.
 
 use serde_json::json;
-use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
+use sustain_gossip::{NewestKept, ReplicationStatus, SnapshotLevel};
 use sustain_proto::SnapshotId;
 
 use super::*;
@@ -32,7 +32,7 @@ fn released() -> Value {
     });
     json!({
         "cluster": "home", "name": "attic", "id": id(1), "address": "192.0.2.1:7411", "version": "0", "pid": 1,
-        "peers": [peer], "services": [service], "keeping": KeepingStatus { margin: 1, ..KeepingStatus::default() },
+        "peers": [peer], "services": [service], "keeping": ReplicationStatus { margin: 1, ..ReplicationStatus::default() },
     })
 }
 

@@ -8,7 +8,7 @@ use std::io::{self, Cursor, Read, Take};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use sustain_node::internal::exit;
+use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::survey::Survey;

@@ -23,8 +23,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use sustain_proto::VersionedManifest;
-use sustain_proto::internal::needed_keys;
+use sustain_proto::{VersionedManifest, needed_keys};
 
 use super::client::Client;
 use crate::archive::burn_down;

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::process::{Signal, getpid, kill_process};
-use sustain_node::config::load_settings;
-use sustain_node::internal::start_on_disk;
+use sustain_node::Daemon;
+use sustain_node::config::load;
 use sustain_testkit::process::output;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -78,7 +78,7 @@ fn serve(config: &Path) {
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).unwrap();
         let driver = Arc::new(FakeDriver { random: Mutex::new(random), host: Host::of(config) });
-        let daemon = start_on_disk(load_settings(config).unwrap(), driver, disk).await.unwrap();
+        let daemon = Daemon::start_on(load(config).unwrap(), driver, disk).await.unwrap();
         terminate.recv().await;
         daemon.hand_over().await;
         daemon.stop().await;

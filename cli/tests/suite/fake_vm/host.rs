@@ -41,7 +41,7 @@ impl Host {
 
     pub(super) fn check_memory(&self, spec: &MachineSpec, needed_bytes: u64) -> Result<(), CheckError> {
         if needed_bytes > TINY_BYTES && self.has(Handicap::SmallMemory) {
-            let service = spec.vm.service.clone();
+            let service = spec.service.clone();
             return Err(CheckError::Memory { service, needed_bytes, available_bytes: TINY_BYTES });
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use sustain_store::RegionSource;
-use sustain_vmdriver::internal::{FrozenRegion, WriteSource, Writes};
+use sustain_vmdriver::{FrozenRegion, WriteSource, Writes};
 
 /// The writes that flushes have delivered and no cut has taken. There are none after a gap.
 #[derive(Default)]

@@ -16,13 +16,11 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use sustain_proto::{Region, RegionName};
 use sustain_store::{FileSource, RegionSource, RestoreTarget};
 use sustain_vmdriver::disk::{BlockRegion, BlockSource};
-use sustain_vmdriver::internal::{
-    Installation, KernelState, Proof, SavedRegions, WriteSource, Writes, requested_hardware,
-};
 use sustain_vmdriver::{
-    Accel, CheckError, CheckReport, ControlError, ExitReport, GuestAgent, GuestError, Hardware, MachineSpec,
-    PortForward, Power, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, SnapshotError,
-    SnapshotScope, SnapshotSink, SnapshotTimings, StartError, StopError, Vm, VmDriver, VmSpec, VmState,
+    Accel, CheckError, CheckReport, ControlError, ExitReport, GuestAgent, GuestError, Hardware, Installation,
+    KernelState, MachineSpec, PortForward, Power, PreparedVm, Proof, REGION_DEVICE, REGION_DISK, REGION_RAM,
+    RestoreMode, SavedRegions, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, StartError,
+    StopError, Vm, VmDriver, VmState, WriteSource, Writes, requested_hardware,
 };
 
 use super::guest::{DISK_BYTES, Guest, MEMORY_BYTES, PAGE_BYTES, Pages, Port, Run, State};
@@ -83,8 +81,8 @@ impl FakeDriver {
 }
 
 impl VmDriver for FakeDriver {
-    fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
-        self.host.check_memory(&spec.clone().into(), spec.memory_bytes)?;
+    fn check(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
+        self.host.check_memory(spec, spec.memory_bytes)?;
         Ok(CheckReport {
             qemu: "fake".into(),
             qemu_version: "a fake".to_owned(),
@@ -95,11 +93,7 @@ impl VmDriver for FakeDriver {
         })
     }
 
-    fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        self.start_machine(&spec.clone().into(), run_dir)
-    }
-
-    fn start_machine(&self, spec: &MachineSpec, _: &Path) -> Result<Box<dyn Vm>, StartError> {
+    fn start(&self, spec: &MachineSpec, _: &Path) -> Result<Box<dyn Vm>, StartError> {
         let (memory, disk) = (vec![0; MEMORY_BYTES], vec![0; DISK_BYTES]);
         let mut vm = FakeVm::new(memory, disk, spec.clone(), self.host.clone(), self.random());
         vm.power_on(spec)?;
@@ -110,11 +104,7 @@ impl VmDriver for FakeDriver {
         &[REGION_DEVICE]
     }
 
-    fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        self.prepare_machine(&spec.clone().into(), run_dir, RestoreMode::AsSaved)
-    }
-
-    fn prepare_machine(
+    fn prepare(
         &self,
         spec: &MachineSpec,
         _: &Path,
@@ -237,7 +227,7 @@ impl PreparedVm for Restore {
                 checked => checked?,
             }
         }
-        self.spec.vm.memory_bytes = device.memory_bytes;
+        self.spec.memory_bytes = device.memory_bytes;
         let mut vm = FakeVm::new(memory, disk, self.spec, self.host, self.random);
         vm.awaits_boot = device.power == CUT;
         vm.is_memory_stored = saved_memory.is_some();
@@ -308,7 +298,7 @@ impl FakeVm {
     }
 
     fn is_tiny(&self) -> bool {
-        self.spec.vm.memory_bytes <= TINY_BYTES
+        self.spec.memory_bytes <= TINY_BYTES
     }
 
     fn begin_running(&mut self) {
@@ -346,7 +336,7 @@ impl FakeVm {
         self.uncommitted[0].append(&mut state.memory.dirty);
         self.uncommitted[1].append(&mut state.disk.dirty);
         let is_memory_optional = self.is_memory_optional;
-        let device = Device { power, is_memory_optional, memory_bytes: self.spec.vm.memory_bytes }.to_page();
+        let device = Device { power, is_memory_optional, memory_bytes: self.spec.memory_bytes }.to_page();
         let regions = [
             (REGION_RAM, state.memory.clone(), &self.uncommitted[0]),
             (REGION_DISK, state.disk.clone(), &self.uncommitted[1]),
@@ -498,7 +488,7 @@ impl Vm for FakeVm {
 
     fn power_on(&mut self, spec: &MachineSpec) -> Result<(), StartError> {
         if self.run() == Run::Off {
-            self.host.check_memory(spec, spec.vm.memory_bytes)?;
+            self.host.check_memory(spec, spec.memory_bytes)?;
             delay(&mut self.random);
             self.spec = spec.clone();
             self.awaits_boot = false;

@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use sustain_gossip::internal::WITNESS_DOMAIN;
+use sustain_gossip::WITNESS_DOMAIN;
 use sustain_testkit::http;
 use sustain_testkit::process::output;
 

@@ -14,15 +14,13 @@ use tokio::time::timeout;
 use crate::config::tuning::Tuning;
 use crate::identity::NodeKey;
 use crate::limits;
-use crate::net::tls;
-use crate::net::{frames, quic};
+use crate::net::{frames, quic, tls};
 
 /// The delay between the dials of a token's addresses.
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// An error from joining a cluster.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// Nothing responds at the inviter's address.
     #[error("cannot reach the inviting node at {address}: {reason}")]

@@ -45,7 +45,6 @@ use socket::{EndpointSocket, ReceivedProbe, Socket};
 
 /// The path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub enum Path {
     /// Packets go to this address.
     Direct(SocketAddr),

@@ -11,8 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use sustain_proto::{Held, NodeId, PackId, PackRef, ServiceName};
-use sustain_store::internal::{Reproduction, behind, reproduce_pack};
-use sustain_store::{ForeignError, Store, error_chain};
+use sustain_store::{ForeignError, Reproduction, Store, behind, error_chain};
 use tokio::sync::OnceCell;
 
 use crate::limits;
@@ -147,7 +146,7 @@ impl Reproducer {
             let _turn = if is_rewritten { &self.rebase_turn } else { &self.snapshot_turn }.lock().await;
             let store = store.clone();
             // A new snapshot keeps the normal priority, because clients wait if the log fills up before it is stored.
-            let encode = move || reproduce_pack(&store, &service, &directory);
+            let encode = move || store.reproduce_pack(&service, &directory);
             net.tasks.blocking(move || if is_rewritten { behind(encode) } else { encode() }).await??
         };
         // The replicas share a download, whereas each of them would fetch the gaps from the primary.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sustain_proto::{PackRef, ServiceName, SnapshotId};
-use sustain_store::internal::Capabilities;
+use sustain_store::Capabilities;
 use tokio::sync::oneshot;
 
 use super::event_loop::EventLoop;

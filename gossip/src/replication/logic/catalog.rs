@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
-use sustain_proto::internal::needed_keys;
 use sustain_proto::limits::{MANIFEST_BYTES_MAX, MANIFEST_PACKS_MAX};
 use sustain_proto::{
     Held, KeyId, NodeId, PackId, ServiceName, Signature, SnapshotId, Term, TermOrigin, VersionedManifest,
-    bounded,
+    bounded, needed_keys,
 };
 
 use super::branch::Branch;

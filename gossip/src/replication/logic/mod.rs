@@ -39,7 +39,6 @@ mod download;
 mod durability;
 mod event;
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub mod fuzzing;
 mod generation;
 mod gossip;
@@ -98,12 +97,6 @@ pub use site::SiteCopies;
 pub use status::{Acknowledgements, KeptSnapshot, Load, StorageSummary};
 
 pub use crate::placement::membership_view::{MembershipView, OverlayCache};
-
-// Names under which these types were first released.
-pub use self::{
-    Acknowledgements as Said, Branch as Line, MembershipView as Attendance, OverlayCache as Overlays,
-    PersistedState as Kept, Replicator as Keeper, ReplicatorConfig as KeeperConfig, StorageSummary as Stock,
-};
 
 use crate::placement::overlay::Overlay;
 use backlog::Backlog;

@@ -83,7 +83,6 @@ impl Rate {
 
 /// How far the replication of a service is behind its newest snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ReplicationProgress {
     /// On the primary: the snapshots after the newest durable one.
     pub pending_snapshots: u64,
@@ -97,7 +96,6 @@ pub struct ReplicationProgress {
 
 /// How much a node has of its share of a service's newest snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ReplicaProgress {
     /// The node.
     pub node: NodeId,

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use sustain_store::internal::reserve_bytes;
-
 use super::{ReplicaStore, ReplicaStoreError};
 
 impl ReplicaStore {
@@ -11,7 +9,7 @@ impl ReplicaStore {
     /// list will fit in the end: only those downloads let this node drop the snapshots that they replace.
     pub(crate) fn check_room(&self, bytes: u64) -> Result<(), ReplicaStoreError> {
         let Some(free_bytes) = self.store.disk().free_bytes(self.store.path()) else { return Ok(()) };
-        let reserve_bytes = reserve_bytes(&self.store);
+        let reserve_bytes = self.store.reserve_bytes();
         let left_bytes = free_bytes.saturating_sub(bytes);
         if left_bytes >= reserve_bytes / 2 {
             return Ok(());

@@ -429,7 +429,8 @@ impl Leader {
 
     /// The size of the log that a majority of the voters keeps for lack of a later snapshot. None if no majority is
     /// connected.
-    pub(crate) fn quorum_tail(&self) -> Option<TailSize> {
+    #[must_use]
+    pub fn quorum_tail(&self) -> Option<TailSize> {
         let followers = self.voters.iter().filter_map(|voter| self.follower_of(voter));
         let connected = followers.filter(|follower| follower.sent.is_some() || follower.awaits_snapshot);
         let mut tails = Vec::new();
@@ -446,6 +447,16 @@ impl Leader {
         tails.extend(std::iter::repeat_n(tail, witnesses));
         tails.sort_unstable();
         tails.get(self.voters.len() / 2).copied()
+    }
+
+    /// Tells the leader which peers report a full, slow or broken disk, so that a witness substitutes for them.
+    pub fn set_sick(&mut self, nodes: Vec<NodeId>) {
+        self.need.sick = nodes;
+    }
+
+    /// Tells the leader the size of the pages that its next entry copies, which the encryption hides from it.
+    pub const fn count_copies(&mut self, bytes: u64) {
+        self.tails.add_copies(bytes);
     }
 
     /// The state of each voter.

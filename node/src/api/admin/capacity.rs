@@ -70,7 +70,7 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
             all.push((what, "Run `sudo timedatectl set-ntp true` on both machines.".to_owned()));
         }
     }
-    for port in state.table.unused_public_ports(&state.current_config().options.public_entry) {
+    for port in state.table.unused_public_ports(&state.current_config().public_entry) {
         let what = format!("No service forwards the public port {port}.");
         all.push((
             what,
@@ -78,7 +78,7 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
         ));
     }
     if let Some(restriction) = state.cluster.restriction(state.cluster.node_id()) {
-        for port in state.current_config().options.public_entry.difference(&restriction.ports) {
+        for port in state.current_config().public_entry.difference(&restriction.ports) {
             let what = format!("The other nodes refuse this node's clients on port {port}.");
             all.push((what, "Remove this node, and invite it with `--public-entry`.".to_owned()));
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sustain_gossip::LineView;
+use sustain_gossip::BranchView;
 use sustain_proto::{Held, ServiceName, SnapshotId, Term};
 use sustain_store::PushLineage;
 use tokio::time::Instant;
@@ -34,8 +34,8 @@ async fn replicated(state: &AdminState, service: &ServiceName) -> Option<(Term, 
 
 /// The remaining snapshots of the branch with the newest snapshot. That need not be the greatest term: a node that
 /// collects while another pushes starts a branch without that push.
-fn newest_first(lines: &[LineView]) -> Vec<(SnapshotId, Held)> {
-    let remaining = |branch: &LineView| {
+fn newest_first(lines: &[BranchView]) -> Vec<(SnapshotId, Held)> {
+    let remaining = |branch: &BranchView| {
         let mut remaining = branch.snapshots.clone();
         remaining.retain(|(id, _)| !branch.replaced.contains(id));
         remaining.sort_unstable_by_key(|(_, held)| std::cmp::Reverse(*held));
@@ -98,8 +98,8 @@ mod tests {
         SnapshotId::of_manifest(&[number])
     }
 
-    fn branch(term: Term, snapshots: &[(u8, Held)], replaced: &[u8]) -> LineView {
-        LineView {
+    fn branch(term: Term, snapshots: &[(u8, Held)], replaced: &[u8]) -> BranchView {
+        BranchView {
             term,
             server: term.node,
             snapshots: snapshots.iter().map(|(number, held)| (id(*number), *held)).collect(),

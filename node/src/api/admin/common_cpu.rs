@@ -6,14 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sustain_gossip::PeerStatus;
-use sustain_gossip::internal::witnesses;
-use sustain_proto::ServiceName;
-use sustain_proto::internal::Capability;
 use sustain_proto::wire::{Call, Reply};
+use sustain_proto::{Capability, ServiceName};
 use sustain_store::error_chain;
-use sustain_store::internal::capabilities;
-use sustain_vmdriver::internal::{CommonCpu, host_cpu, plain_machine};
-use sustain_vmdriver::{Accel, CPU_PORTABLE, CheckError};
+use sustain_vmdriver::{Accel, CPU_PORTABLE, CheckError, CommonCpu, MachineSpec, host_cpu};
 
 use super::catch_up::wait_for_peers;
 use super::state::AdminState;
@@ -38,8 +34,8 @@ pub struct CpuModel {
 
 /// Answers a peer that asks for this node's CPU.
 pub(crate) async fn answer(service: ServiceName, is_emulated: bool) -> Reply {
-    let mut spec = plain_machine(service);
-    spec.vm.accel = if is_emulated { Accel::Tcg } else { Accel::Kvm };
+    let mut spec = MachineSpec::new(service);
+    spec.accel = if is_emulated { Accel::Tcg } else { Accel::Kvm };
     match blocking(move || Ok(host_cpu(&spec))).await {
         Ok(Ok((_, cpu))) => Reply::CpuModel(cpu.to_string()),
         Ok(Err(error @ CheckError::KvmUndecided)) => Reply::Busy(error_chain(&error)),
@@ -61,7 +57,7 @@ pub(super) async fn find(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Wa
 pub(super) async fn portable(state: &AdminState, spec: &ServiceSpec) -> Result<CpuModel, Failure> {
     // The check of the host reports a QEMU or a KVM that does not work.
     let has_kvm = matches!(own_cpu(spec).await, Ok((Accel::Kvm, _)));
-    if !has_kvm || !capabilities(&state.store).has(Capability::CommonCpu) {
+    if !has_kvm || !state.store.capabilities().has(Capability::CommonCpu) {
         return Ok(CpuModel { model: CPU_PORTABLE.to_owned(), features: Vec::new() });
     }
     let cpu = ask_all(state, spec, Silence::IsLeftOut).await?.result.portable();
@@ -107,7 +103,7 @@ async fn ask_all(
     let mut hosts = vec![(state.config.name.clone(), own)];
     let mut warnings = Vec::new();
     wait_for_peers(state).await;
-    let witnesses = witnesses(&state.cluster);
+    let witnesses = state.cluster.witnesses();
     for PeerStatus { peer, reachable, .. } in state.cluster.peers() {
         if witnesses.contains(&peer.id) || (!reachable && silence == Silence::IsLeftOut) {
             continue;

@@ -76,7 +76,7 @@ pub(super) async fn wait_for_current(
 ) -> Option<String> {
     let mut is_disk_only = false;
     if let Ok(handle) = state.handle_of(service) {
-        is_disk_only = handle.report().await.is_some_and(|(_, health)| health.disk_only);
+        is_disk_only = handle.status().await.is_some_and(|status| status.disk_only);
     }
     match wait(state, service, place, is_disk_only).await {
         Current::Newest | Current::From(_) => None,
@@ -145,8 +145,8 @@ async fn becomes_current(state: &AdminState, handle: &ServiceHandle, place: Plac
 
 /// The last snapshot of a service, if that service is stopped.
 async fn final_snapshot(handle: &ServiceHandle) -> Option<Held> {
-    let (status, health) = handle.report().await?;
-    if health.power != Some(PowerState::Stopped) {
+    let status = handle.status().await?;
+    if status.power != Some(PowerState::Stopped) {
         return None;
     }
     Some(Held { term: status.term?, seq: status.running_seq? })

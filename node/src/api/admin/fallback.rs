@@ -80,7 +80,7 @@ impl fmt::Display for Fallback {
 
 /// Adds the fallback to the report and the problem of a service that has a log and no primary.
 pub(super) fn add_to(state: &AdminState, mut report: ServiceReport) -> ServiceReport {
-    if report.has_log() && report.health.power.is_none() {
+    if report.has_log() && report.status.power.is_none() {
         let fallback = Fallback::of(state, report.name());
         if let Some(problem) = &mut report.status.problem {
             problem.what = format!("{}; {fallback}", problem.what);

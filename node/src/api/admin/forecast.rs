@@ -53,7 +53,7 @@ impl Forecast {
             let mut forecast = Self::of(state, &entry.settings);
             if let Some(report) = ServiceReport::of(&entry.handle).await {
                 forecast.add_report(state, &report);
-                if entry.settings.durability.has_log() && report.health.log.is_none() {
+                if entry.settings.durability.has_log() && report.status.log.is_none() {
                     forecast.assume_voters(state, leaving);
                 }
             }
@@ -158,9 +158,9 @@ impl Forecast {
 
     fn add_report(&mut self, state: &AdminState, report: &ServiceReport) {
         self.primary = report.status.server;
-        self.is_established = report.health.power.is_some();
+        self.is_established = report.status.power.is_some();
         self.needs_majority |= report.has_log();
-        let standbys = report.health.standbys.iter();
+        let standbys = report.status.standbys.iter();
         let ready: Vec<_> =
             standbys.filter(|it| it.obstacle.is_none() && Some(it.id) != self.primary).collect();
         let own = state.cluster.node_id();
@@ -170,7 +170,7 @@ impl Forecast {
             member.can_run = self.primary == Some(*id) || ready.iter().any(|standby| standby.id == *id);
             let name =
                 peers.iter().find(|it| it.peer.id == *id).map_or(&state.config.name, |it| &it.peer.name);
-            let mut voters = report.health.log.iter().flat_map(|log| &log.voters);
+            let mut voters = report.status.log.iter().flat_map(|log| &log.voters);
             if let Some(voter) = voters.find(|voter| voter.name == *name) {
                 member.vote = if voter.connected { Vote::Following } else { Vote::Behind };
             }

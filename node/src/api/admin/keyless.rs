@@ -1,8 +1,7 @@
 //! Finds and restricts the members that lack the cluster's secret, but have the powers of any other member. Release 0.4
 //! admitted them that way, and a configuration file still can.
 
-use sustain_gossip::Peer;
-use sustain_gossip::internal::{Ports, Restriction, is_witness};
+use sustain_gossip::{Peer, Ports, Restriction, is_witness};
 use sustain_proto::NodeId;
 use sustain_proto::limits::DOMAIN_BYTES_MAX;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::internal::is_witness;
+use sustain_gossip::is_witness;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{Held, ServiceName};
 use tokio::time::{Instant, sleep};
@@ -21,14 +21,13 @@ use super::types::ServiceCall;
 use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::config::drivers::machine_of;
-use crate::exit;
 use crate::failure::Failure;
-use crate::limits;
 use crate::logic::operation::{Goal, Shutdown};
 use crate::ops::snapshot_name::SnapshotName;
 pub use crate::service::requests::{Chosen, Outcome};
 use crate::service::requests::{Order, Progress, Request, Response, Selector};
 use crate::service::{ControlClient, SendError, ServiceHandle, Topic, hardware_of};
+use crate::{exit, limits};
 
 /// How long the primary may take to answer one request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +50,6 @@ const PRIMARIES_MAX: usize = 3;
 /// A change of a service's power state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum PowerAction {
     /// Power it off.
     Stop,
@@ -66,7 +64,6 @@ pub enum PowerAction {
 /// A request to stop, start or restart a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PowerCall {
     /// The service.
     pub service: ServiceName,
@@ -91,7 +88,6 @@ impl PowerCall {
 /// A request to find the snapshot for a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ChooseCall {
     /// The service.
     pub service: ServiceName,
@@ -114,7 +110,6 @@ impl ChooseCall {
 /// A request to return a service to a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RollbackCall {
     /// The service.
     pub service: ServiceName,
@@ -139,7 +134,6 @@ impl RollbackCall {
 /// A request to make this node the primary of a service that has none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct TakeOverCall {
     /// The service.
     pub service: ServiceName,
@@ -212,7 +206,7 @@ pub(super) async fn run_as(
     let (mut deadline, mut primaries) = (Instant::now() + BEGIN_TIMEOUT, BTreeSet::new());
     loop {
         if boots {
-            order.hardware = handle.report().await.and_then(|(_, health)| health.next_hardware);
+            order.hardware = handle.status().await.and_then(|status| status.next_hardware);
         }
         let failure = match send(control, &wrap(order.clone())).await {
             Ok(response) => match response? {
@@ -233,7 +227,7 @@ pub(super) async fn run_as(
             Err(SendError::Refused(failure)) => return Err(failure),
             Err(error) => error.into_failure(service),
         };
-        let awaits_operator = handle.report().await.is_some_and(|(_, health)| health.awaits_operator);
+        let awaits_operator = handle.status().await.is_some_and(|status| status.awaits_operator);
         if Instant::now() >= deadline || primaries.len() > PRIMARIES_MAX || awaits_operator {
             return Err(failure.with_hint(if primaries.is_empty() {
                 "`snapctl status` shows the reason"
@@ -247,7 +241,7 @@ pub(super) async fn run_as(
 
 async fn power_state(state: Arc<AdminState>, call: ServiceCall) -> Result<Option<PowerState>, Failure> {
     let handle = handle_with_key(&state, &call.service)?;
-    Ok(handle.report().await.and_then(|(_, health)| health.power))
+    Ok(handle.status().await.and_then(|status| status.power))
 }
 
 async fn power(state: Arc<AdminState>, call: PowerCall) -> Result<Outcome, Failure> {
@@ -366,14 +360,14 @@ async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome
     if cold_boot && !has_taken_over {
         return run(control, Goal::Restart(Shutdown::Force), false).await;
     }
-    let (status, health) =
-        handle.report().await.ok_or_else(|| Failure::new(exit::UNREACHABLE, "the node is stopping"))?;
+    let status =
+        handle.status().await.ok_or_else(|| Failure::new(exit::UNREACHABLE, "the node is stopping"))?;
     let storing_peers = state.cluster.peers().iter().filter(|it| !is_witness(&it.peer.domain)).count();
     Ok(Outcome {
-        running: health.power != Some(PowerState::Stopped),
+        running: status.power != Some(PowerState::Stopped),
         changed: has_taken_over,
         durable: status.durable_seq.is_some() && status.durable_seq == status.running_seq && !has_taken_over,
-        enough_members: health.tolerance.is_some_and(|tolerance| storing_peers > tolerance as usize),
+        enough_members: status.tolerance.is_some_and(|tolerance| storing_peers > tolerance as usize),
         pinned: None,
         cold_boot,
         undone: None,

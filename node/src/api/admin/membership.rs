@@ -3,15 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_gossip::internal::{self, Ports, Restriction, is_witness};
-use sustain_gossip::{ErrorKind, MembershipError, Peer};
-use sustain_proto::internal::Capability;
+use sustain_gossip::{ErrorKind, MembershipError, Peer, Ports, Restriction, is_witness};
 use sustain_proto::join::Token;
 use sustain_proto::limits::DOMAIN_BYTES_MAX;
 use sustain_proto::wire::PowerState;
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{Capability, NodeId, ServiceName};
 use sustain_store::error_chain;
-use sustain_store::internal::capabilities;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::forecast::Forecast;
@@ -20,11 +17,9 @@ use super::move_service::move_service;
 use super::report::ServiceReport;
 use super::state::AdminState;
 use super::types::{InviteCall, InviteEntryCall, Invited, MoveCall, RemoveCall, Removed, Warned};
-use crate::clock;
-use crate::exit;
 use crate::failure::Failure;
-use crate::limits;
 use crate::service::ServiceHandle;
+use crate::{clock, exit, limits};
 
 /// What the operator should know before a cluster of one node gets its second.
 const TWO_NODES: &str = "with two nodes, the loss of either stops a synchronous service until that node returns, and \
@@ -113,7 +108,7 @@ fn check_new_witness(state: &AdminState) -> Result<(), Failure> {
         return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
             .with_hint(format!("to replace it, first run `snapctl remove {name}`")));
     }
-    if !capabilities(&state.store).has(Capability::PublicEntry) {
+    if !state.store.capabilities().has(Capability::PublicEntry) {
         return Err(Failure::new(
             exit::USAGE,
             "the cluster cannot have this witness while it admits older releases",
@@ -219,7 +214,7 @@ fn plan_removal(state: &AdminState, peer: &Peer, forecasts: &[Forecast]) -> Resu
             .with_hint("`--force` removes it anyway; nothing is durable on a single node"));
     }
     let absent: Vec<&str> = peers.iter().filter(|it| !it.reachable).map(|it| it.peer.name.as_str()).collect();
-    let has_other_witness = internal::witnesses(&state.cluster).iter().any(|witness| *witness != peer.id);
+    let has_other_witness = state.cluster.witnesses().iter().any(|witness| *witness != peer.id);
     let mut handovers = Vec::new();
     for forecast in forecasts {
         let service = &forecast.service;
@@ -285,7 +280,7 @@ async fn hand_over(state: &Arc<AdminState>, peer: &Peer, handovers: Vec<MoveCall
             // The primary bounds the time for which it sends a guest's memory.
             if ServiceReport::of(&handle)
                 .await
-                .is_some_and(|it| it.health.disk_only && it.health.handing_over)
+                .is_some_and(|it| it.status.disk_only && it.status.handing_over)
             {
                 continue;
             }
@@ -314,7 +309,7 @@ async fn hand_over(state: &Arc<AdminState>, peer: &Peer, handovers: Vec<MoveCall
 async fn wait_until_durable(state: &AdminState, handle: &ServiceHandle, primary: NodeId) {
     loop {
         sleep(limits::MOVE_RETRY).await;
-        let Some(ServiceReport { status, health, .. }) = ServiceReport::of(handle).await else { continue };
+        let Some(ServiceReport { status, .. }) = ServiceReport::of(handle).await else { continue };
         if status.server != Some(primary) {
             continue;
         }
@@ -322,7 +317,7 @@ async fn wait_until_durable(state: &AdminState, handle: &ServiceHandle, primary:
         let is_durable = known
             .iter()
             .any(|(_, held)| Some(held.term) == status.term && Some(held.seq) <= status.durable_seq);
-        if is_durable || health.power == Some(PowerState::Stopped) {
+        if is_durable || status.power == Some(PowerState::Stopped) {
             return;
         }
     }

@@ -11,11 +11,10 @@ use super::drain::is_drained;
 use super::membership::{is_named, require_secret};
 use super::state::AdminState;
 use super::types::{MoveCall, Moving};
-use crate::exit;
 use crate::failure::Failure;
 use crate::hosting::messages::Question;
-use crate::limits;
 use crate::service::ServiceHandle;
+use crate::{exit, limits};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(limits::MOVE_PATIENCE_MS);
 
@@ -44,7 +43,7 @@ pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Resu
     let MoveCall { service, to } = call;
     let (id, to) = find(&state, &to)?;
     let handle = &handle_of(&state, &service)?;
-    if sustain_gossip::internal::witnesses(&state.cluster).contains(&id) {
+    if state.cluster.witnesses().contains(&id) {
         return Err(Failure::new(exit::USAGE, format!("{to} is a witness, which runs no services")));
     }
     let (server, from) = primary_of(&state, handle).await?;

@@ -7,7 +7,6 @@ use sustain_proto::NodeId;
 /// The path to one peer. All fields are `None` while the peer is unreachable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PeerPath {
     /// `direct` or `relayed`.
     pub path: Option<String>,

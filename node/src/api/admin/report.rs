@@ -2,9 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
-use sustain_gossip::KeepingStatus;
-use sustain_gossip::internal::Ports;
-use sustain_gossip::internal::is_witness;
+use sustain_gossip::{Ports, ReplicationStatus, is_witness};
 use sustain_proto::{NodeId, ServiceName};
 
 use super::fallback::Fallback;
@@ -14,7 +12,7 @@ use crate::api::monitor::overview::Overview;
 use crate::api::monitor::{Transfer, Verdict};
 use crate::archive::ArchiveReport;
 use crate::replica::scrub::ScrubStatus;
-use crate::service::{ServiceHandle, ServiceHealth, ServiceStatus};
+use crate::service::{ServiceHandle, ServiceStatus};
 
 /// A node's status. The fields that the first release lacks have defaults.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,7 +41,7 @@ pub struct NodeReport {
     pub removed: Vec<RemovedView>,
     /// The node's replication status. `None` if that is currently unavailable.
     #[serde(default)]
-    pub keeping: Option<KeepingStatus>,
+    pub keeping: Option<ReplicationStatus>,
     /// The services that this node takes part in.
     pub services: Vec<ServiceReport>,
     /// The scrub status of the node's store.
@@ -88,14 +86,11 @@ pub struct PublicEntryReport {
 }
 
 /// Everything that a node reports about one service. In JSON, the parts form one object.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct ServiceReport {
-    /// The service's primary, snapshots and problem.
+    /// The service's state, as its driver reports it.
     #[serde(flatten)]
     pub status: ServiceStatus,
-    /// The service's mode, power state, standbys and log.
-    #[serde(flatten)]
-    pub health: ServiceHealth,
     /// The service's ports and recent past. Only the status route fills this in.
     #[serde(flatten)]
     pub overview: Overview,
@@ -153,14 +148,14 @@ impl NodeReport {
 impl ServiceReport {
     /// Asks a service's driver for its state. Returns none once the driver has ended.
     pub(crate) async fn of(handle: &ServiceHandle) -> Option<Self> {
-        let (status, health) = handle.report().await?;
-        Some(Self { status, health, overview: Overview::default(), fallback: None })
+        let status = handle.status().await?;
+        Some(Self { status, overview: Overview::default(), fallback: None })
     }
 
     /// Whether a checkpoint log chooses the state of the service's next takeover.
     #[must_use]
     pub fn has_log(&self) -> bool {
-        self.health.durability.has_log() || self.health.leaving_sync
+        self.status.durability.has_log() || self.status.leaving_sync
     }
 
     /// The service's name.
@@ -171,7 +166,7 @@ impl ServiceReport {
 }
 
 impl Serialize for NodeReport {
-    /// A [`Value`] sorts the keys, and merges the key `service` that two parts of a [`ServiceReport`] have.
+    /// A [`Value`] sorts the keys.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let json = Self::serialize(self, serde_json::value::Serializer).map_err(ser::Error::custom)?;
         json.serialize(serializer)
@@ -183,18 +178,5 @@ impl<'de> Deserialize<'de> for NodeReport {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = Value::deserialize(deserializer)?;
         Self::deserialize(&json).map_err(de::Error::custom)
-    }
-}
-
-impl<'de> Deserialize<'de> for ServiceReport {
-    /// Each part reads the whole object, because `flatten` would give the key `service` to the first part only.
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = Value::deserialize(deserializer)?;
-        Ok(Self {
-            status: ServiceStatus::deserialize(&json).map_err(de::Error::custom)?,
-            health: ServiceHealth::deserialize(&json).map_err(de::Error::custom)?,
-            overview: Overview::deserialize(&json).map_err(de::Error::custom)?,
-            fallback: Option::deserialize(&json["fallback"]).map_err(de::Error::custom)?,
-        })
     }
 }

@@ -26,7 +26,6 @@ const RETRY: Duration = Duration::from_millis(250);
 /// A request to continue a service from one of its branches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ResolveCall {
     /// The service.
     pub service: ServiceName,
@@ -47,7 +46,6 @@ impl ResolveCall {
 
 /// The outcome of a [`ResolveCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Resolved {
     /// The service.
     pub service: ServiceName,
@@ -63,7 +61,6 @@ pub struct Resolved {
 
 /// A branch that a resolution has left behind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PinnedBranch {
     /// The name of its pin on every node.
     pub name: PinName,

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::serve::Listener;
-use sustain_vmdriver::internal::is_peer_unconfined;
+use sustain_vmdriver::is_peer_unconfined;
 use tokio::net::{UnixListener, UnixStream, unix};
 use tokio_util::sync::CancellationToken;
 

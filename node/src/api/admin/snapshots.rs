@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sustain_gossip::LineView;
+use sustain_gossip::BranchView;
 use sustain_proto::human::counted;
 use sustain_proto::{Forks, NodeId, ServiceName};
 use sustain_store::{NoProgress, Pace, VerifyReport};
@@ -75,7 +75,7 @@ async fn not_local_failure(state: &AdminState, service: &ServiceName) -> Option<
         counted(replicated, "snapshot", "snapshots")
     );
     let peers = state.cluster.peers();
-    let lost = |line: &&LineView| !peers.iter().any(|peer| peer.peer.id == line.server && peer.reachable);
+    let lost = |line: &&BranchView| !peers.iter().any(|peer| peer.peer.id == line.server && peer.reachable);
     if replicated > 0 && lines.iter().all(|line| line.spread.is_empty() && lost(&line)) {
         let name = |id: &NodeId| {
             let peer = peers.iter().find(|peer| peer.peer.id == *id);

@@ -15,7 +15,7 @@ use super::gather::Gathers;
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::Monitor;
 use crate::archive::Archiver;
-use crate::config::{NodeSettings, ResolvedService};
+use crate::config::{Config, ResolvedService};
 use crate::definitions::{Definitions, State};
 use crate::events::EventLog;
 use crate::exit;
@@ -28,8 +28,8 @@ use crate::table::ServiceTable;
 /// The state shared by all routes.
 pub(crate) struct AdminState {
     /// The configuration at startup.
-    pub(crate) config: Arc<NodeSettings>,
-    pub(crate) reloaded: watch::Receiver<Arc<NodeSettings>>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) reloaded: watch::Receiver<Arc<Config>>,
     pub(crate) store: Store,
     pub(crate) cluster: Cluster,
     pub(crate) definitions: Definitions,
@@ -52,7 +52,7 @@ pub(crate) struct AdminState {
 
 impl AdminState {
     /// The configuration, with the keys that were reloaded since startup.
-    pub(crate) fn current_config(&self) -> Arc<NodeSettings> {
+    pub(crate) fn current_config(&self) -> Arc<Config> {
         self.reloaded.borrow().clone()
     }
 

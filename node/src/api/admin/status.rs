@@ -44,7 +44,7 @@ pub(super) async fn has_gateway(state: Arc<AdminState>, call: ServiceCall) -> Re
 }
 
 pub(super) async fn allowed(state: Arc<AdminState>) -> Result<BTreeSet<Consent>, Failure> {
-    Ok(state.current_config().options.allow.clone())
+    Ok(state.current_config().allow.clone())
 }
 
 /// The node's status, and the samples on which its verdicts are based.

@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::ServiceName;
-use sustain_proto::internal::Capability;
+use sustain_proto::{Capability, ServiceName};
 use sustain_store::error_chain;
-use sustain_store::internal::capabilities;
 
 use super::dispatch::Handlers;
 use super::lifecycle::{control, handle_with_key, run, run_as};
@@ -109,7 +107,7 @@ fn check_service(state: &AdminState, service: &ServiceName, verb: &str) -> Resul
     if !state.settings_of(service).is_some_and(|settings| settings.is_created && settings.vm.is_some()) {
         return Err(refusal("it is not a VM that `snapctl service create` has made"));
     }
-    if !capabilities(&state.store).has(Capability::Updates) {
+    if !state.store.capabilities().has(Capability::Updates) {
         return Err(refusal("the cluster still admits older releases")
             .with_hint("install this release on all nodes, and run `snapctl upgrade`"));
     }

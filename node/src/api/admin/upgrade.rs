@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_gossip::PeerStatus;
-use sustain_proto::internal::{Capability, CapabilitySet};
-use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat};
-use sustain_store::NoProgress;
-use sustain_store::internal::Capabilities;
+use sustain_proto::{Capability, CapabilitySet, NodeId, ServiceName, SnapshotId, StoreFormat};
+use sustain_store::{Capabilities, NoProgress};
 
 use super::catch_up::{before_collection, wait_for_peers};
 use super::keyless;
@@ -43,14 +41,14 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
             answers = exchange(&state.cluster, &state.store, &peers).await;
         }
     }
-    let support = if sustain_store::internal::capabilities(&state.store).includes(CapabilitySet::all()) {
+    let support = if state.store.capabilities().includes(CapabilitySet::all()) {
         capabilities::Support::default()
     } else if call.logs && !call.dry_run {
         capabilities::upgrade(&state.cluster, &state.store).await
     } else {
         capabilities::exchange_with_all(&state.cluster, &state.store).await
     };
-    let missing = CapabilitySet::all().without(sustain_store::internal::capabilities(&state.store));
+    let missing = CapabilitySet::all().without(state.store.capabilities());
     let log_format_awaits =
         if missing.has(Capability::Copies) { support.lacking(Capability::Copies) } else { Vec::new() };
     let later = missing.without(CapabilitySet::of_version_6()).iter();

@@ -16,8 +16,9 @@ pub(super) fn zone() -> Option<Zone> {
         "k".repeat(600),
         "l".repeat(2_000)
     );
-    let config = DnsConfig { listen: ([0, 0, 0, 0], 53).into(), zone: "home.example.".to_owned() };
-    Zone::new(&config, &toml::from_str(&records).ok()?)
+    let text = format!("listen = '0.0.0.0:53'\nzone = 'home.example.'\n{records}");
+    let config: DnsConfig = toml::from_str(&text).ok()?;
+    Zone::new(&config)
 }
 
 /// Four nodes, of which the first two are in one site. `mail` runs on the second, and the last only stores data.

@@ -54,7 +54,7 @@ pub(crate) async fn serve(
     state: Arc<AdminState>,
     cancel: CancellationToken,
 ) {
-    let zone = state.config.dns.as_ref().and_then(|dns| Zone::new(dns, &state.config.dns_records));
+    let zone = state.config.dns.as_ref().and_then(Zone::new);
     let Some(zone) = zone else { return tracing::error!("the DNS zone is invalid, and is not served") };
     let server = Arc::new(Server { state, zone, cached: Mutex::default() });
     let shared = server.clone();

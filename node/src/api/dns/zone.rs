@@ -15,7 +15,7 @@ use domain::base::{Rtype, Serial, Ttl};
 use domain::rdata::{A, Aaaa, Mx, Ns, Soa, Txt, ZoneRecordData};
 
 use super::view::View;
-use crate::config::{DnsConfig, DnsRecords};
+use crate::config::DnsConfig;
 
 /// TTL of a service's records and of negative answers, in seconds. It is short because another node may take over.
 const SERVICE_TTL: u32 = 5;
@@ -78,13 +78,13 @@ fn text_data(text: &str) -> Option<Data> {
 
 impl Zone {
     /// `None` if the configuration is invalid.
-    pub(super) fn new(config: &DnsConfig, records: &DnsRecords) -> Option<Self> {
+    pub(super) fn new(config: &DnsConfig) -> Option<Self> {
         let mut fixed = Vec::new();
-        for mx in &records.mx {
+        for mx in &config.mx {
             let data = Mx::new(mx.preference, name_of(&config.host(&mx.host))?);
             fixed.push((name_of(&config.within(&mx.name))?, data.into()));
         }
-        for txt in &records.txt {
+        for txt in &config.txt {
             fixed.push((name_of(&config.within(&txt.name))?, text_data(&txt.text)?));
         }
         Some(Self { config: config.clone(), apex: name_of(&config.within("@"))?, fixed })

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
 
 use crate::api::admin::AdminState;
-use crate::config::{Hostname, NodeSettings};
+use crate::config::{Config, Hostname};
 use crate::events::{EventLog, Happening};
 
 /// The suffixes that routers and mDNS give to a machine's name. Nobody can register a name under them.
@@ -64,7 +64,7 @@ impl Hosts {
     }
 }
 
-fn own_names(config: &NodeSettings, machine: &str) -> BTreeSet<Hostname> {
+fn own_names(config: &Config, machine: &str) -> BTreeSet<Hostname> {
     let mut names = vec!["localhost".to_owned(), "*.localhost".to_owned()];
     let short = machine.split('.').next().unwrap_or_default();
     for name in [config.name.as_str(), machine, short] {
@@ -81,7 +81,7 @@ fn own_names(config: &NodeSettings, machine: &str) -> BTreeSet<Hostname> {
         names.extend([dns.zone.clone(), format!("*.{}", dns.zone)]);
     }
     let parsed = names.iter().filter_map(|name| name.parse().ok());
-    parsed.chain(config.options.http_names.iter().cloned()).collect()
+    parsed.chain(config.http_names.iter().cloned()).collect()
 }
 
 /// Passes a request on unless it names a foreign host. No browser sends one without a name.

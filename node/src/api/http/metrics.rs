@@ -25,8 +25,7 @@ use sustain_proto::ServiceName;
 use crate::api::admin::report::NodeReport;
 use crate::api::admin::{AdminState, node_report};
 use crate::api::monitor::cost::Cost;
-use crate::api::monitor::overview;
-use crate::api::monitor::{Safety, Sample, Transfer};
+use crate::api::monitor::{Safety, Sample, Transfer, overview};
 use crate::clock;
 use crate::config::DurabilityMode;
 use crate::logic::Role;
@@ -40,7 +39,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl
         let all = board.services.iter();
         all.filter_map(|(name, tracked)| Some((name.clone(), overview::cost(&state, tracked)?))).collect()
     });
-    let sent_bytes = sustain_gossip::internal::sent_bytes(&state.cluster);
+    let sent_bytes = state.cluster.sent_bytes();
     let text =
         Scrape { node, vitals, costs: costs.unwrap_or_default(), sent_bytes, now_ms: clock::wall_ms() }
             .render();
@@ -135,15 +134,15 @@ impl Scrape {
             |status| Some(self.now_ms.saturating_sub(status.drill.as_ref()?.at_ms) as f64 / 1e3),
         )?;
 
-        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.status)).collect();
         let help = "Conflicts and rollbacks that wait for snapctl resolve.";
-        out.services("sustain_service_conflicts", help, &all, |health| Some(health.conflicts.len()))?;
+        out.services("sustain_service_conflicts", help, &all, |status| Some(status.conflicts.len()))?;
         let help = "Whether the newest durable snapshot survives the loss of the primary's failure domain.";
-        out.services("sustain_service_survives_site_loss", help, &all, |health| {
-            Some(u32::from(health.site.as_ref()?.durable_survives))
+        out.services("sustain_service_survives_site_loss", help, &all, |status| {
+            Some(u32::from(status.site.as_ref()?.durable_survives))
         })?;
-        out.services("sustain_service_standbys_ready", "Standbys that could take over now.", &all, |health| {
-            Some(health.standbys.iter().filter(|standby| standby.obstacle.is_none()).count())
+        out.services("sustain_service_standbys_ready", "Standbys that could take over now.", &all, |status| {
+            Some(status.standbys.iter().filter(|standby| standby.obstacle.is_none()).count())
         })
     }
 
@@ -210,15 +209,15 @@ impl Scrape {
     }
 
     fn encode_logs(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.status)).collect();
         out.services(
             "sustain_service_synchronous",
             "Whether output waits for the replication of memory and disk.",
             &all,
-            |health| Some(u32::from(health.durability == DurabilityMode::Sync && !health.disk_only)),
+            |status| Some(u32::from(status.durability == DurabilityMode::Sync && !status.disk_only)),
         )?;
         let all: Vec<_> =
-            all.iter().filter_map(|(service, health)| Some((*service, health.log.as_ref()?))).collect();
+            all.iter().filter_map(|(service, status)| Some((*service, status.log.as_ref()?))).collect();
         out.services("sustain_service_log_last_index", "Index of the log's last entry.", &all, |log| {
             Some(saturating(log.last_index))
         })?;
@@ -247,19 +246,19 @@ impl Scrape {
     }
 
     fn encode_throttles(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let services = self.node.services.iter().map(|service| &service.health);
-        let synchronous: Vec<_> = services.filter(|health| health.durability.has_log()).collect();
+        let services = self.node.services.iter().map(|service| &service.status);
+        let synchronous: Vec<_> = services.filter(|status| status.durability.has_log()).collect();
         let help = "1 for the reason why the guest is slowed down.";
         let mut family =
             out.0.encode_descriptor("sustain_service_throttled", help, None, MetricType::Gauge)?;
-        for health in &synchronous {
+        for status in &synchronous {
             for cause in ThrottleCause::ALL {
-                let labels = [("service", health.service.as_str()), ("cause", cause.as_str())];
-                family.encode_family(&labels)?.encode_gauge(&u32::from(health.throttle == Some(cause)))?;
+                let labels = [("service", status.service.as_str()), ("cause", cause.as_str())];
+                family.encode_family(&labels)?.encode_gauge(&u32::from(status.throttle == Some(cause)))?;
             }
         }
         let logs: Vec<_> =
-            synchronous.iter().filter_map(|health| Some((&health.service, health.log.as_ref()?))).collect();
+            synchronous.iter().filter_map(|status| Some((&status.service, status.log.as_ref()?))).collect();
         let help = "Changes of the guest that await their commit.";
         out.services("sustain_service_log_backlog_bytes", help, &logs, |log| {
             log.backlog_bytes.map(saturating)
@@ -290,15 +289,15 @@ impl Scrape {
     }
 
     fn encode_pace(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.status)).collect();
         let help = "Current time between snapshots.";
-        out.services("sustain_service_snapshot_interval_seconds", help, &all, |health| {
-            Some(health.pace?.interval_ms as f64 / 1e3)
+        out.services("sustain_service_snapshot_interval_seconds", help, &all, |status| {
+            Some(status.pace?.interval_ms as f64 / 1e3)
         })?;
         let (name, help) =
             ("sustain_service_interval_stretched", "1 for the reason why that exceeds the interval.");
         let mut family = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (service, pace) in all.iter().filter_map(|(service, health)| Some((service, health.pace?))) {
+        for (service, pace) in all.iter().filter_map(|(service, status)| Some((service, status.pace?))) {
             for cause in PaceCause::ALL {
                 let labels = [("service", service.as_str()), ("cause", cause.as_str())];
                 family.encode_family(&labels)?.encode_gauge(&u32::from(pace.cause == Some(cause)))?;
@@ -408,7 +407,7 @@ impl Gauges<'_> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use sustain_gossip::KeepingStatus;
+    use sustain_gossip::ReplicationStatus;
     use sustain_proto::{NodeId, SnapshotId};
 
     use super::*;
@@ -444,7 +443,8 @@ mod tests {
             "transfers": [transfer(90, 1_000), transfer(25, 7_500)],
         });
         let mut node: NodeReport = serde_json::from_value(node).unwrap();
-        node.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
+        node.keeping =
+            Some(ReplicationStatus { margin: -2, missing_parts: 3, ..ReplicationStatus::default() });
         Scrape { node, vitals: Vec::new(), costs: BTreeMap::new(), sent_bytes: 7, now_ms: 3_500 }
     }
 
@@ -514,7 +514,7 @@ mod tests {
             "last_index": 9, "committed_index": 8, "voters": [voter(true), voter(true), voter(false)],
             "held_bytes": 70, "checkpoints": 6, "checkpoint_bytes": 5_000, "pause_ms": 4.0, "sync_ms": 0.5,
         });
-        let mail = &mut scrape.node.services[0].health;
+        let mail = &mut scrape.node.services[0].status;
         (mail.durability, mail.log) = (DurabilityMode::Sync, serde_json::from_value(log).unwrap());
         let text = scrape.render().unwrap();
         for (name, kind, value) in [

@@ -41,7 +41,6 @@ pub(crate) struct Concern {
 
 /// Something that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Finding {
     /// What is the case.
     pub what: String,

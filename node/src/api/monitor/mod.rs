@@ -135,8 +135,8 @@ async fn sample_of(service: &ServiceHandle, has_log: bool) -> Option<Sample> {
         return Some(vitals.into());
     }
     let report = ServiceReport::of(service).await?;
-    let sample = Sample::synchronous(vitals, report.status.role == Role::Server, report.health.log.as_ref());
-    Some(Sample { is_disk_only: report.health.disk_only, ..sample })
+    let sample = Sample::synchronous(vitals, report.status.role == Role::Server, report.status.log.as_ref());
+    Some(Sample { is_disk_only: report.status.disk_only, ..sample })
 }
 
 async fn watch_services(state: &AdminState, queue: notify::Queue) {
@@ -161,7 +161,7 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
             }
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
-        board.measure_costs(now, sustain_gossip::internal::sent_bytes(&state.cluster));
+        board.measure_costs(now, state.cluster.sent_bytes());
         for due in board.update_archives(now, state.cluster.node_id(), &state.archiver.stale()) {
             queue.push(due);
         }

@@ -1,7 +1,7 @@
 //! The concerns that belong to no verdict: those of this node's peers, store and archive, and of services that it does
 //! not run.
 
-use sustain_gossip::{KeepingStatus, PeerStatus};
+use sustain_gossip::{PeerStatus, ReplicationStatus};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 use sustain_store::BadPack;
@@ -14,7 +14,7 @@ use crate::definitions::State;
 /// Lists the concerns, given the state of replication, the damaged packs and the services that have a verdict.
 pub(crate) fn node_concerns(
     state: &AdminState,
-    keeping: Option<&KeepingStatus>,
+    keeping: Option<&ReplicationStatus>,
     bad: &[BadPack],
     assessed: &[&ServiceName],
 ) -> Vec<Concern> {

@@ -93,7 +93,7 @@ pub(crate) fn cost(state: &AdminState, tracked: &Tracked) -> Option<Cost> {
     let service = &tracked.verdict.service;
     let settings = state.settings_of(service)?;
     let machine = machine_of(&settings);
-    let has_disk = machine.vm.disk.is_some() || machine.disk_bytes.is_some();
+    let has_disk = machine.disk.is_some() || machine.disk_bytes.is_some();
     tracked.costs.cost(service, has_disk && settings.is_created && settings.durability.logs_memory())
 }
 

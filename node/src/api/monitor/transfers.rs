@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::KeepingStatus;
+use sustain_gossip::ReplicationStatus;
 use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 
@@ -16,7 +16,6 @@ const MISSING_BYTES_MIN: u64 = 16 << 20;
 
 /// A node that is still receiving its share of a service's newest snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Transfer {
     /// The service.
     pub service: ServiceName,
@@ -72,7 +71,7 @@ impl fmt::Display for Transfer {
 }
 
 /// The transfers to this node, and to the peers of the services whose primary it is.
-pub(crate) async fn transfers(state: &AdminState, keeping: Option<&KeepingStatus>) -> Vec<Transfer> {
+pub(crate) async fn transfers(state: &AdminState, keeping: Option<&ReplicationStatus>) -> Vec<Transfer> {
     let stored =
         keeping.iter().flat_map(|keeping| &keeping.newest).map(|newest| newest.level.service.clone());
     let mut services: BTreeSet<ServiceName> = stored.collect();

@@ -19,7 +19,6 @@ const ELECTION_MS: u64 = 15_000;
 /// The state of a service, in rising order of urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Safety {
     /// It is powered off, and its data is protected.
     Stopped,
@@ -74,7 +73,6 @@ impl Safety {
 
 /// One node's assessment of a service. It contains no paths, secrets or guest output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Verdict {
     /// The service.
     pub service: ServiceName,

@@ -48,7 +48,7 @@ pub(super) fn start(state: Arc<AdminState>) -> (Queue, impl Future<Output = ()>)
 }
 
 async fn deliver(state: &AdminState, notification: &Notification) {
-    let Some((program, arguments)) = state.config.options.notify.split_first() else { return };
+    let Some((program, arguments)) = state.config.notify.split_first() else { return };
     let (cluster, node, verdict) = (&*state.config.cluster, &*state.config.name, &notification.verdict);
     let event: &str = notification.event.into();
     let mut command = Command::new(program);

@@ -15,7 +15,6 @@ use crate::definitions::limits;
 
 /// The definition of a created service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Definition {
     /// The unique id.
     pub id: ServiceId,
@@ -52,7 +51,6 @@ impl Definition {
 /// Whether a service is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum State {
     /// The cluster runs it.
     Active,
@@ -65,7 +63,6 @@ pub enum State {
 
 /// The version of a service to which an edit applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Target {
     /// The name.
     pub name: ServiceName,
@@ -77,7 +74,6 @@ pub struct Target {
 
 /// An edit or a creation that was made without knowledge of the one in force, and lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Conflict {
     /// The id of the service that it concerns.
     pub id: ServiceId,

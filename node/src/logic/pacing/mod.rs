@@ -31,7 +31,6 @@ use crate::limits::{
 /// Why a service's snapshots are further apart than its interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum PaceCause {
     /// The service has had no traffic, disk write or mark since its last snapshot.
     Idle,

@@ -1,8 +1,9 @@
 //! A campaign for the leadership of a checkpoint log: from the replicas' promises to a leader and its state.
 
-use sustain_log::internal::{Head, fetch_start, head, witnessed_primary};
 use sustain_log::limits::REPLICA_BYTES_MAX;
-use sustain_log::{Chain, Election, Entry, Leader, NoQuorum, Plan, Point, Position, Reply, Request, Voter};
+use sustain_log::{
+    Chain, Election, Entry, Head, Leader, NoQuorum, Plan, Point, Position, Reply, Request, Voter,
+};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, NodeId, Term};
 
@@ -94,16 +95,17 @@ impl Campaign {
                 return Ok(elected(Origin::Running, voters));
             }
         };
-        let (plan, voters) = election.decide(&proposed).map_err(|why| match witnessed_primary(election) {
-            Some(primary) if why == NoQuorum::NoSnapshot => NotElected::Stale(primary),
-            _ => NotElected::NoQuorum(why),
-        })?;
+        let (plan, voters) =
+            election.decide(&proposed).map_err(|why| match election.witnessed_primary() {
+                Some(primary) if why == NoQuorum::NoSnapshot => NotElected::Stale(primary),
+                _ => NotElected::NoQuorum(why),
+            })?;
         let origin = match plan {
             Plan::Restore => Origin::Snapshot(Held { term: proposed.term, seq: proposed.seq }),
             Plan::Propose(snapshot) => return Err(NotElected::Propose(Box::new(snapshot))),
             Plan::Replay { source, from, until } => {
-                let chain = Chain::new(fetch_start(election, &from));
-                let head = head(election);
+                let chain = Chain::new(election.fetch_start(&from));
+                let head = election.head();
                 Origin::Log(Box::new(Recovery { source, head, chain, from, until, fetched_bytes: 0 }))
             }
         };

@@ -385,8 +385,8 @@ fn a_stalled_standby_does_not_suspect_the_primary() {
     let now_ms = cluster.now_ms + 60_000;
     let machine = cluster.nodes[3].machine.as_mut().unwrap();
     // A minute without a tick: the process was stopped, and heartbeats are queued unread.
-    let actions = machine.handle(now_ms, Event::Tick, &mut cluster.random);
-    assert_eq!(actions, Vec::new());
+    machine.input(now_ms, Input::Tick, &mut cluster.random);
+    assert!(machine.take_effects().is_empty());
     assert_eq!(machine.role(), Role::Candidate);
 }
 
@@ -452,9 +452,9 @@ fn an_election_does_not_wait_for_a_removed_node() {
     let mut machine = Machine::new(config, Box::new(StaticPriority), 0);
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     for node in [1, 2] {
-        machine.handle(1, Event::Peer { node: id(node), reachable: true }, &mut random);
+        machine.input(1, Input::Peer { node: id(node), reachable: true }, &mut random);
     }
-    machine.handle(2, Event::Tick, &mut random);
+    machine.input(2, Input::Tick, &mut random);
     assert_eq!(machine.role(), Role::Electing);
     let ballot = sustain_proto::wire::Ballot {
         hears: None,
@@ -465,9 +465,9 @@ fn an_election_does_not_wait_for_a_removed_node() {
         failed: Vec::new(),
         snapshots: Vec::new(),
     };
-    machine.handle(3, Event::Ballot { from: id(1), round: 1, ballot: Some(ballot) }, &mut random);
+    machine.input(3, Input::Ballot { from: id(1), round: 1, ballot: Some(ballot) }, &mut random);
     assert_eq!(machine.role(), Role::Electing, "another ballot is awaited");
-    machine.handle(4, Event::Members([id(1)].into()), &mut random);
+    machine.input(4, Input::Members([id(1)].into()), &mut random);
     assert_eq!(machine.role(), Role::Restoring, "it boots the service");
 }
 

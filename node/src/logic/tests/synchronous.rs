@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rand::Rng;
-use sustain_log::internal::MemoryReplica;
+use sustain_log::MemoryReplica;
 
 use super::sim::cluster::{Cluster, NODES, id};
 use super::sim::logs::Bug;

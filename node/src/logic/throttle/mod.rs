@@ -20,7 +20,7 @@ mod window;
 mod writes;
 
 use serde::{Deserialize, Serialize};
-use sustain_vmdriver::internal::{Brake, PageRation, Work};
+use sustain_vmdriver::{Brake, PageRation, Work};
 
 use self::estimate::Estimate;
 pub(crate) use self::estimate::{Sample, Sampling};
@@ -62,7 +62,6 @@ const NOTICEABLE_MS: u64 = 50;
 /// Why the guest of a synchronous service is slowed down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ThrottleCause {
     /// The guest changes its state faster than a majority of the voters receives and syncs the checkpoints.
     Replication,

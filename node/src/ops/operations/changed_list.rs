@@ -4,7 +4,6 @@ use std::ops::Range;
 
 /// Why a text is not a valid list of changes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ChangedListError {
     /// A line is not two numbers.
     #[error("line {line} is not an offset and a length, in bytes, such as `65536 4096`")]

@@ -14,16 +14,13 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
-use sustain_proto::internal::CapabilitySet;
 use sustain_proto::wire::{Call, Reply};
-use sustain_proto::{NodeId, ServiceName, StoreFormat};
-use sustain_store::internal::{ASSUMED_FORMAT, Capabilities};
-use sustain_store::{OpenError, Store, StoreOptions, error_chain};
+use sustain_proto::{CapabilitySet, NodeId, ServiceName, StoreFormat};
+use sustain_store::{ASSUMED_FORMAT, Capabilities, OpenError, Store, StoreOptions, error_chain};
 use tokio::task::JoinSet;
 
 use super::capabilities;
-use crate::clock;
-use crate::limits;
+use crate::{clock, limits};
 
 /// What a node remembers outside its store, in a file beside its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -251,7 +248,7 @@ pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
         }
         record.format = told;
         record.log_format = Some(capabilities::log_format(&store)).filter(|format| *format > 1);
-        record.capabilities = capabilities::later_names(sustain_store::internal::capabilities(&store));
+        record.capabilities = capabilities::later_names(store.capabilities());
         record.capable.retain(|peer| told.is_upgradable() && members.contains(peer));
         if record != saved {
             saved.clone_from(&record);

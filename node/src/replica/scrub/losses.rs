@@ -5,13 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_inspect::Span;
-use sustain_inspect::internal::files_at;
+use sustain_inspect::{Span, files_at};
 use sustain_proto::human::{Size, counted};
-use sustain_proto::internal::{Loss, LostChunks};
-use sustain_proto::{PinName, ServiceName, SnapshotId};
-use sustain_store::internal::LostRange;
-use sustain_store::{NamedPin, SnapshotInfo, SnapshotReader, Store};
+use sustain_proto::{Loss, LostChunks, PinName, ServiceName, SnapshotId};
+use sustain_store::{LostRange, NamedPin, SnapshotInfo, SnapshotReader, Store};
 
 use crate::failure::Failure;
 
@@ -146,7 +143,7 @@ impl Survey {
 
 /// Opens a snapshot if its manifest lists lost chunks.
 fn open_if_lossy(store: &Store, snapshot: SnapshotId) -> Result<Option<SnapshotReader>, Failure> {
-    let opened = match sustain_store::internal::lost_chunks(store, snapshot) {
+    let opened = match store.lost_chunks(snapshot) {
         Some(_) => store.open_snapshot(snapshot).map(Some),
         None => Ok(None),
     };

@@ -22,7 +22,6 @@ pub(crate) const START_WAIT: Duration = Duration::from_secs(30);
 /// A request to a service's primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-#[non_exhaustive]
 pub enum AccessRequest {
     /// Reads the console. The reply is [`AccessReply::Console`].
     ReadConsole {
@@ -85,7 +84,6 @@ pub enum AccessRequest {
     },
     /// Asks for the ticket with which a session's input can be sent as raw bytes. The reply is
     /// [`AccessReply::Ticket`].
-    #[doc(hidden)]
     Ticket {
         /// The session.
         session: u64,
@@ -95,7 +93,6 @@ pub enum AccessRequest {
 /// The primary's reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum AccessReply {
     /// Output of the console, possibly none.
     Console(ConsolePart),
@@ -108,13 +105,11 @@ pub enum AccessReply {
     /// This primary does not know the session or console: the service has failed over or moved, or the lease expired.
     Unknown,
     /// The random number that entitles its holder to supply a session's input.
-    #[doc(hidden)]
     Ticket(u64),
 }
 
 /// A part of a console's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ConsolePart {
     /// Identifies the console. It changes when the VM is restored, on any node.
     pub console: u64,
@@ -130,7 +125,6 @@ pub struct ConsolePart {
 
 /// The output of a program from the requested offsets on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ExecOutput {
     /// Standard output.
     pub stdout: Data,

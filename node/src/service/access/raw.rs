@@ -3,10 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use sustain_gossip::internal::open_input;
 use sustain_gossip::{Cluster, IncomingForward};
-use sustain_proto::NodeId;
-use sustain_proto::internal::InputPart;
+use sustain_proto::{InputPart, NodeId};
 use sustain_store::error_chain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -52,7 +50,7 @@ async fn send_to(
     bytes: &[u8],
 ) -> io::Result<u64> {
     let mut stream =
-        open_input(cluster, primary, handle.name().clone(), part).await.map_err(io::Error::other)?;
+        cluster.open_input(primary, handle.name().clone(), part).await.map_err(io::Error::other)?;
     stream.write_all(bytes).await?;
     stream.shutdown().await?;
     stream.read_u64_le().await

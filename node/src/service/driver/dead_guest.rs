@@ -3,7 +3,7 @@
 
 use rand::Rng;
 use sustain_proto::{NodeId, Term};
-use sustain_vmdriver::internal::KernelState;
+use sustain_vmdriver::KernelState;
 
 use super::Driver;
 use crate::events::NoticeKind;

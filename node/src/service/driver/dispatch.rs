@@ -38,7 +38,7 @@ impl Driver {
             Command::Problem(kind, what) => self.cx.show(kind, what),
             Command::Status { answer } => {
                 self.merging.conflicts.update(&mut self.cx, &self.machine);
-                let _ = answer.send((self.status(), self.health()));
+                let _ = answer.send(self.status());
             }
             Command::Vitals { answer } => _ = answer.send(self.vitals()),
 

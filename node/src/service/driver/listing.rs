@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sustain_gossip::LineView;
+use sustain_gossip::BranchView;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, NodeId, ServiceName, Stored, Term};
 use sustain_store::{SnapshotInfo, Store};
@@ -117,7 +117,7 @@ pub(super) fn has_new_rival(before: &[SnapshotSummary], after: &[SnapshotSummary
 }
 
 /// The last stored snapshot of a catalog's term, if the catalog does not list it under its current id.
-fn unlisted_last(branch: &LineView, stored: &[Stored]) -> Option<SnapshotSummary> {
+fn unlisted_last(branch: &BranchView, stored: &[Stored]) -> Option<SnapshotSummary> {
     let last = stored
         .iter()
         .map(|one| one.summary)
@@ -156,7 +156,7 @@ mod tests {
         let rewritten = stored(term, 2, 7);
         let winner = stored(Term { counter: 2, ..term }, 3, 9);
         let snapshots = vec![(last.summary.id, last.held())];
-        let branch = LineView {
+        let branch = BranchView {
             term,
             server: term.node,
             snapshots,

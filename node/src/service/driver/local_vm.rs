@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use sustain_proto::wire::Hardware;
-use sustain_vmdriver::MachineSpec;
-use sustain_vmdriver::internal::KernelState;
+use sustain_vmdriver::{KernelState, MachineSpec};
 
 use crate::logic::pacing::Stretch;
 use crate::service::output::Ports;

@@ -94,9 +94,8 @@ use super::types::vitals::Meter;
 use super::types::{Symptom, Symptoms, VmSettings};
 use super::vm::{VmReport, VmThread};
 use crate::clock::{Monotonic, shared_ticks};
-use crate::config::DurabilityMode;
-use crate::config::ServiceType;
 use crate::config::comparison::Definition;
+use crate::config::{DurabilityMode, ServiceType};
 use crate::events::EventLog;
 use crate::hosting::Hosting;
 use crate::logic::operation::Operation;
@@ -362,7 +361,7 @@ impl Driver {
 
     /// Reads the members' sites, and which of them are witnesses. A witness stores no snapshot for any site.
     fn read_roster(&mut self) {
-        self.machine.set_witnesses(sustain_gossip::internal::witnesses(&self.cx.cluster));
+        self.machine.set_witnesses(self.cx.cluster.witnesses());
         self.cx.sites.domains = self.cx.cluster.domains();
         self.cx.sites.domains.retain(|node, _| !self.machine.is_witness(node));
     }

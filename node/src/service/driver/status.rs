@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use sustain_proto::Held;
+use sustain_proto::{Held, SnapshotId};
 
 use super::Driver;
 use crate::limits;
 use crate::logic::Obstacle;
 use crate::service::command::RunningBranch;
 use crate::service::output::is_gate_disabled;
-use crate::service::status::{Fate, ServiceHealth, ServiceStatus};
+use crate::service::status::{Fate, ServiceStatus};
 use crate::service::types::{Flag, Symptom};
 
 /// Whether the newest snapshot is old enough to report.
@@ -60,24 +60,8 @@ impl Driver {
                 Vec::new()
             },
             losses: self.merging.losses.list().to_vec(),
-        }
-    }
-
-    pub(super) fn health(&self) -> ServiceHealth {
-        let running = self.machine.following().map(|term| Held { term, seq: u64::MAX });
-        let on_branch = self.cx.held.iter().filter(|one| {
-            running.is_some_and(|tip| self.machine.includes(tip, Held { term: one.term, seq: one.seq }))
-        });
-        let outdated = self.machine.outdated_peers().map(|peer| {
-            let name = self.cx.names.of(peer);
-            format!("{name} runs an older version, so the greater term wins after a partition")
-        });
-        let ungated = (self.policy.durability.holds_output() && is_gate_disabled())
-            .then(|| "the output gate is disabled for a test, so acknowledged writes can be lost".to_owned());
-        ServiceHealth {
-            service: self.cx.service.clone(),
             conflicts: self.merging.conflicts.list().to_vec(),
-            running_snapshot: on_branch.max_by_key(|one| one.seq).map(|one| one.id),
+            running_snapshot: self.running_snapshot(),
             standbys: self.host.standbys(&self.cx, &self.machine),
             power: self.power(),
             hardware: self.hardware(),
@@ -94,12 +78,27 @@ impl Driver {
                 || (self.machine.is_logging() && self.primary_bits().has(Flag::DiskOnly)),
             guarantee: Some(self.primary_notes().unwrap_or_default().guarantee),
             handing_over: self.primary_bits().has(Flag::HandingOver),
-            warnings: outdated
-                .chain(self.local.warnings.clone())
-                .chain(ungated)
-                .chain(self.unreadable_logs())
-                .collect(),
+            warnings: self.warnings(),
         }
+    }
+
+    /// The newest stored snapshot of the running branch.
+    fn running_snapshot(&self) -> Option<SnapshotId> {
+        let running = self.machine.following().map(|term| Held { term, seq: u64::MAX });
+        let on_branch = self.cx.held.iter().filter(|one| {
+            running.is_some_and(|tip| self.machine.includes(tip, Held { term: one.term, seq: one.seq }))
+        });
+        on_branch.max_by_key(|one| one.seq).map(|one| one.id)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let outdated = self.machine.outdated_peers().map(|peer| {
+            let name = self.cx.names.of(peer);
+            format!("{name} runs an older version, so the greater term wins after a partition")
+        });
+        let ungated = (self.policy.durability.holds_output() && is_gate_disabled())
+            .then(|| "the output gate is disabled for a test, so acknowledged writes can be lost".to_owned());
+        outdated.chain(self.local.warnings.clone()).chain(ungated).chain(self.unreadable_logs()).collect()
     }
 
     /// The stored snapshots that the running service descends from.

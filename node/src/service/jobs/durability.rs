@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sustain_gossip::{LineView, Retain};
+use sustain_gossip::{BranchView, Retain};
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{Lineage, NodeId, SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
@@ -264,7 +264,7 @@ impl Unmarked {
     }
 
     /// The marks to set. Replicas may have skipped an ancestor, so it needs its primary's word that it has spread.
-    fn levels(self, branches: &[LineView], tolerance: u32) -> Vec<(SnapshotId, u32)> {
+    fn levels(self, branches: &[BranchView], tolerance: u32) -> Vec<(SnapshotId, u32)> {
         let is_spread = |id: &SnapshotId| branches.iter().any(|branch| branch.spread.contains(id));
         let ancestors =
             self.ancestors.into_iter().filter(is_spread).map(|id| (id, self.level.min(tolerance)));
@@ -295,7 +295,7 @@ mod tests {
         let held: Vec<SnapshotSummary> = held.iter().map(summary).collect();
         let (snapshots, replaced, merged) = Default::default();
         let spread = spread.iter().copied().map(id).collect();
-        let branch = LineView { term: TERM, server: TERM.node, snapshots, spread, replaced, merged };
+        let branch = BranchView { term: TERM, server: TERM.node, snapshots, spread, replaced, merged };
         let durable = Durable { term: TERM, snapshot: id(3), seq: 3, level: 2 };
         let unmarked = Unmarked::of(&held, &Lineage::default(), durable, is_own);
         unmarked.map(|unmarked| unmarked.levels(&[branch], 1)).unwrap_or_default()

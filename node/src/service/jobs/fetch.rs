@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use sustain_gossip::{Cluster, ErrorKind, GatherError, RemoteSnapshot, Started};
 use sustain_proto::{RegionName, ServiceName, SnapshotId, Term};
-use sustain_store::internal::{SnapshotInUse, use_snapshot};
-use sustain_store::{NoProgress, Store, error_chain};
+use sustain_store::{NoProgress, SnapshotInUse, Store, error_chain};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
@@ -111,7 +110,7 @@ impl Fetcher {
 
     /// Fetches enough of a snapshot to restore it in `term`.
     pub(crate) fn start_takeover(&mut self, cx: &Context, term: Term, snapshot: SnapshotId) {
-        self.in_use = Some(use_snapshot(&cx.store, snapshot));
+        self.in_use = Some(cx.store.use_snapshot(snapshot));
         let gather = Gather {
             service: cx.service.clone(),
             cluster: cx.cluster.clone(),

@@ -13,12 +13,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail, set_sick};
-use sustain_log::{Leader, Reply, Request};
+use sustain_log::{Leader, Pass, Reply, Request, Route, TailSize, ToReplica};
 use sustain_proto::{Held, NodeId, PackId, Term};
-use sustain_vmdriver::internal::Passage;
-use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
-use sustain_vmdriver::{Gateway, OutputHold};
+use sustain_vmdriver::{DiskChange, Gateway, OutputHold, Passage, is_test_switch_on};
 use tokio::sync::watch;
 
 use super::waits::Waits;
@@ -534,7 +531,7 @@ impl SharedLog {
         }
         let (done, mut ticket) =
             (pending.iter().take_while(|one| one.index <= leader.committed()).count(), 0);
-        *tail = quorum_tail(leader);
+        *tail = leader.quorum_tail();
         // The delay behind a snapshot says nothing about the link's rate or its round trip.
         let is_measured = pending.iter().take(done).all(|one| one.snapshot_bytes == 0);
         for committed in pending.drain(..done) {
@@ -559,7 +556,7 @@ impl SharedLog {
     /// Records the size of the pages that the next checkpoint copies.
     pub(crate) fn count_copies(&self, bytes: u64) {
         if let Some(leader) = &mut self.state.lock().leader {
-            count_copies(leader, bytes);
+            leader.count_copies(bytes);
         }
     }
 
@@ -588,7 +585,7 @@ impl SharedLog {
     /// Tells the leader the members, and those of them whose disks are `sick`.
     pub(crate) fn tick(&self, now_ms: u64, members: &[sustain_log::Member], sick: Vec<NodeId>) {
         let tick = |leader: &mut Leader| {
-            set_sick(leader, sick);
+            leader.set_sick(sick);
             leader.tick(now_ms, members);
             None
         };

@@ -146,7 +146,6 @@ impl SharedEntry {
                     let socket = sockets.get(&peer.guest_port).and_then(Weak::upgrade);
                     let _ = socket.map(|socket| socket.try_send(data, peer.client, peer.local));
                 }
-                _ => {}
             })?;
             Ok(entry.is_attached())
         })

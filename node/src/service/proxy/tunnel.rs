@@ -4,12 +4,10 @@
 use std::future::poll_fn;
 use std::io;
 
-use sustain_gateway::goodbye;
-use sustain_gateway::internal::GuestPorts;
+use sustain_gateway::{GuestPorts, goodbye};
 use sustain_gossip::IncomingForward;
 use sustain_proto::NodeId;
-use sustain_vmdriver::GatewayTunnel;
-use sustain_vmdriver::internal::restrict_tunnel;
+use sustain_vmdriver::{GatewayTunnel, restrict_tunnel};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -5,14 +5,14 @@ use sustain_vmdriver::{Accel, MachineSpec, Vm};
 
 /// The hardware that a spec boots with.
 pub(crate) fn hardware_of(spec: &MachineSpec) -> Hardware {
-    let (cpu, machine) = (spec.vm.cpu.clone(), spec.vm.machine.clone());
+    let (cpu, machine) = (spec.cpu.clone(), spec.machine.clone());
     Hardware {
-        memory_bytes: spec.vm.memory_bytes,
-        cpus: spec.vm.cpus,
+        memory_bytes: spec.memory_bytes,
+        cpus: spec.cpus,
         cpu,
         machine,
         disk_bytes: spec.disk_bytes,
-        uses_kvm: uses_kvm(spec.vm.accel),
+        uses_kvm: uses_kvm(spec.accel),
     }
 }
 
@@ -30,16 +30,16 @@ pub(crate) fn current_hardware(vm: &dyn Vm) -> Option<Hardware> {
 /// A spec with other hardware.
 pub(crate) fn with_hardware(spec: &MachineSpec, hardware: Hardware) -> MachineSpec {
     let mut spec = spec.clone();
-    spec.vm.accel = match hardware.uses_kvm {
+    spec.accel = match hardware.uses_kvm {
         None => Accel::Auto,
         Some(true) => Accel::Kvm,
         Some(false) => Accel::Tcg,
     };
     Hardware {
-        memory_bytes: spec.vm.memory_bytes,
-        cpus: spec.vm.cpus,
-        cpu: spec.vm.cpu,
-        machine: spec.vm.machine,
+        memory_bytes: spec.memory_bytes,
+        cpus: spec.cpus,
+        cpu: spec.cpu,
+        machine: spec.machine,
         disk_bytes: spec.disk_bytes,
         uses_kvm: _,
     } = hardware;

@@ -112,7 +112,6 @@ pub(crate) type Response = Result<Progress, Failure>;
 
 /// The snapshot that a rollback would restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Chosen {
     /// Its id.
     pub snapshot: SnapshotId,
@@ -124,7 +123,6 @@ pub struct Chosen {
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Outcome {
     /// Whether the service is powered on now.
     pub running: bool,

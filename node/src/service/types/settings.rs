@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
-use sustain_proto::internal::Capability;
-use sustain_proto::{RegionName, ServiceName};
-use sustain_store::internal::capabilities;
+use sustain_proto::{Capability, RegionName, ServiceName};
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
@@ -63,7 +61,7 @@ impl VmSettings {
         if !self.network.may_have_gateway(self.store.format()) {
             spec.gateway = None;
         }
-        spec.allows_scsi_drive = capabilities(&self.store).has(Capability::ScsiDrive);
+        spec.allows_scsi_drive = self.store.capabilities().has(Capability::ScsiDrive);
         spec
     }
 
@@ -77,14 +75,14 @@ impl VmSettings {
 
     /// The regions that may be fetched after the VM has resumed.
     pub(crate) fn lazy_regions(&self) -> Vec<RegionName> {
-        self.driver.lazy_regions(&self.spec.vm)
+        self.driver.lazy_regions(&self.spec)
     }
 
     /// The settings for an auxiliary VM in a subdirectory. It has no outbound network, because the primary has sent or
     /// will send the same traffic.
     pub(crate) fn isolated(&self, directory: &str) -> Self {
         let mut spec = self.spec.clone();
-        spec.vm.outbound = false;
+        spec.outbound = false;
         spec.lan_interface = None;
         Self { run: self.run.join(directory), spec, network: self.network.isolated(), ..self.clone() }
     }

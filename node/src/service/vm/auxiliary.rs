@@ -6,8 +6,7 @@ use std::sync::atomic::AtomicBool;
 
 use sustain_log::Entry;
 use sustain_proto::SnapshotId;
-use sustain_store::internal::{SnapshotInUse, use_snapshot};
-use sustain_store::{NoProgress, error_chain};
+use sustain_store::{NoProgress, SnapshotInUse, error_chain};
 use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
 use super::boot::boot_if_cut;
@@ -27,12 +26,12 @@ pub(crate) struct Fetched {
 
 /// Keeps a snapshot that is complete in the settings' store.
 pub(crate) fn keep(settings: &VmSettings, snapshot: SnapshotId) -> Fetched {
-    Fetched { snapshot, bytes_downloaded: 0, _in_use: use_snapshot(&settings.store, snapshot) }
+    Fetched { snapshot, bytes_downloaded: 0, _in_use: settings.store.use_snapshot(snapshot) }
 }
 
 /// Fetches a complete snapshot.
 pub(crate) async fn fetch(settings: &VmSettings, snapshot: SnapshotId) -> Result<Fetched, String> {
-    let in_use = use_snapshot(&settings.store, snapshot);
+    let in_use = settings.store.use_snapshot(snapshot);
     let bytes_downloaded = match settings.cluster.gather(snapshot, Arc::new(NoProgress)).await {
         Ok(gathered) => gathered.bytes_fetched,
         // A rebase may have renamed it here.

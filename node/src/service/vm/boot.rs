@@ -9,14 +9,16 @@ use crate::service::types::{VmSettings, current_hardware, with_hardware};
 pub(super) fn former_machine(spec: &MachineSpec, vm: &dyn Vm) -> Option<MachineSpec> {
     let mut former = with_hardware(spec, current_hardware(vm)?);
     if let Some(kernel_args) = vm.kernel_args() {
-        former.vm.kernel_args = kernel_args;
+        former.kernel_args = kernel_args;
     }
     // The accelerator that a host has chosen by itself is no setting.
-    if spec.vm.accel == Accel::Auto {
-        former.vm.accel = Accel::Auto;
+    if spec.accel == Accel::Auto {
+        former.accel = Accel::Auto;
     }
     // A disk never shrinks.
-    (spec.vm != former.vm || spec.disk_bytes > former.disk_bytes).then_some(former)
+    let grows = spec.disk_bytes > former.disk_bytes;
+    let differs = former != MachineSpec { disk_bytes: former.disk_bytes, ..spec.clone() };
+    (differs || grows).then_some(former)
 }
 
 /// Powers a VM on without an operator's order. Pending hardware applies only if this host refuses the VM's own, and

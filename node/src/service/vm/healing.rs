@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
-use sustain_proto::internal::{Loss, SECTOR_BYTES, markers};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{RegionName, SnapshotId, chunk_bytes_at};
-use sustain_store::internal::{LostRange, damaged_pack};
-use sustain_store::{Push, PushError, ReadError, RegionSource, SnapshotReader, Store};
+use sustain_proto::{Loss, RegionName, SECTOR_BYTES, SnapshotId, chunk_bytes_at, markers};
+use sustain_store::{
+    LostRange, Push, PushError, ReadError, RegionSource, SnapshotReader, Store, damaged_pack,
+};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 

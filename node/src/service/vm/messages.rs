@@ -6,8 +6,7 @@ use std::time::Instant;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::Hardware;
 use sustain_proto::{Held, PinName, SnapshotId, Term, TermOrigin};
-use sustain_vmdriver::internal::KernelState;
-use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, WakeReport};
+use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, KernelState, Vm, WakeReport};
 use tokio::sync::oneshot;
 
 use super::backfill::Remainder;

@@ -4,8 +4,7 @@ use std::io;
 
 use sustain_proto::Held;
 use sustain_proto::wire::SnapshotSummary;
-use sustain_store::internal::use_snapshot;
-use sustain_vmdriver::internal::Proof;
+use sustain_vmdriver::Proof;
 
 use super::lazy::Backing;
 use crate::replica::repair::Repairer;
@@ -26,7 +25,7 @@ pub(crate) fn examine(
     earlier: Option<&Proof>,
 ) -> Option<Examination> {
     let VmSettings { store, cluster, runtime, driver, .. } = settings;
-    let _in_use = use_snapshot(store, snapshot.id);
+    let _in_use = store.use_snapshot(snapshot.id);
     let (manifest, _) = store.manifest(snapshot.id).ok()?;
     let repairer = Repairer { store: store.clone(), cluster: cluster.clone(), runtime: runtime.clone() };
     let backing = Backing::new(repairer, snapshot.id, manifest.base(), None);

@@ -12,17 +12,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sustain_log::internal::{
-    Sealer, add_reads, add_writes, allow_copies, commit_sealing, copied_bytes, unchanged_capture,
-    unsaved_chunks,
-};
-use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Leader, Overlay};
+use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Leader, Overlay, Sealer};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, PackRef, RegionName};
-use sustain_store::internal::offer_packs;
 use sustain_store::{Push, PushError, PushReport, PushRequest, RegionSource, Store};
-use sustain_vmdriver::internal::{FrozenRegion, WriteSource, Writes};
-use sustain_vmdriver::{REGION_DISK, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
+use sustain_vmdriver::{
+    FrozenRegion, REGION_DISK, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, WriteSource,
+    Writes,
+};
 
 use super::ingest::ingest_unsaved;
 use crate::limits;
@@ -108,7 +105,7 @@ impl SnapshotSink for Sink<'_> {
 
     fn guest_reads(&mut self, name: &RegionName, source: &dyn RegionSource, ranges: &[Range<u64>]) {
         if self.has_copies && !ranges.is_empty() {
-            add_reads(&mut self.capture, name, source, ranges);
+            self.capture.add_reads(name, source, ranges);
         }
     }
 
@@ -123,14 +120,8 @@ impl SnapshotSink for Sink<'_> {
         frozen: Box<dyn FrozenRegion>,
     ) -> Result<(), Failure> {
         self.disk = Some((name.clone(), frozen));
-        let added = add_writes(
-            &mut self.capture,
-            self.overlay,
-            name,
-            &writes.blocks,
-            &writes.zeroed,
-            self.has_ranges,
-        );
+        let added =
+            self.capture.add_writes(self.overlay, name, &writes.blocks, &writes.zeroed, self.has_ranges);
         self.needs_snapshot |= added.is_err();
         Ok(added?)
     }
@@ -164,10 +155,10 @@ impl Recorder {
         if self.log.is_none() {
             return Ok(None);
         }
-        let unsaved_chunks = matches!(extent, Extent::Cut { .. }).then(|| unsaved_chunks(&self.overlay));
+        let unsaved_chunks = matches!(extent, Extent::Cut { .. }).then(|| self.overlay.unsaved_chunks());
         let begun = Begun { at: Instant::now(), ticket: log.begin(), unsaved_chunks };
         let has_copies = extent == Extent::Whole { has_copies: true };
-        allow_copies(&mut self.overlay, has_copies);
+        self.overlay.allow_copies(has_copies);
         let mut sink = Sink {
             overlay: &self.overlay,
             capture: Capture::default(),
@@ -195,7 +186,7 @@ impl Recorder {
     /// do not fit, it leaves further checkpoints to the VM's thread.
     pub(super) fn cut_stream(&mut self, log: &SharedLog) {
         let Some((ticket, renews_allowance)) = log.begin_streamed() else { return };
-        let begun = Begun { at: Instant::now(), ticket, unsaved_chunks: Some(unsaved_chunks(&self.overlay)) };
+        let begun = Begun { at: Instant::now(), ticket, unsaved_chunks: Some(self.overlay.unsaved_chunks()) };
         if !self.capture_stream().is_some_and(|capture| self.append(capture, log, begun, None, 0.0)) {
             self.writes = None;
             log.disk.set_cutter(None);
@@ -208,9 +199,8 @@ impl Recorder {
     fn capture_stream(&mut self) -> Option<Capture> {
         let name = RegionName::new(REGION_DISK).ok()?;
         let writes = self.writes.as_ref()?.take()?;
-        let mut capture = unchanged_capture(&self.overlay);
-        if add_writes(&mut capture, &self.overlay, &name, &writes.blocks, &writes.zeroed, self.has_ranges)
-            .is_err()
+        let mut capture = Capture::unchanged(&self.overlay);
+        if capture.add_writes(&self.overlay, &name, &writes.blocks, &writes.zeroed, self.has_ranges).is_err()
         {
             self.log = None;
             return None;
@@ -229,7 +219,7 @@ impl Recorder {
     ) -> bool {
         let Some((epoch, key)) = &self.log else { return false };
         let payload = if self.has_ranges {
-            commit_sealing(&mut self.overlay, capture, key, &mut self.sealer, snapshot.is_some())
+            self.overlay.commit_sealing(capture, key, Some((&mut self.sealer, snapshot.is_some())))
         } else {
             self.overlay.commit(capture, key)
         };
@@ -240,11 +230,11 @@ impl Recorder {
         let bytes = payload.len() as u64;
         // Like copies, the discards and scattered writes of a cut cost a replay far more memory than the log shows.
         let added_chunks =
-            begun.unsaved_chunks.map_or(0, |before| unsaved_chunks(&self.overlay).saturating_sub(before));
+            begun.unsaved_chunks.map_or(0, |before| self.overlay.unsaved_chunks().saturating_sub(before));
         if added_chunks >= limits::BULK_CHUNKS_MIN {
             self.is_bulk = 2 * self.sealer.last_count() >= added_chunks;
         }
-        log.count_copies(copied_bytes(&self.overlay) + (added_chunks * CHUNK_BYTES) as u64);
+        log.count_copies(self.overlay.copied_bytes() + (added_chunks * CHUNK_BYTES) as u64);
         log.append(*epoch, begun.ticket, payload, snapshot);
         snapshot.into_iter().for_each(|snapshot| self.overlay.mark(snapshot));
         let mut meter = log.meter.lock();
@@ -324,7 +314,7 @@ fn push(store: &Store, request: &PushRequest, contents: Contents, log: &SharedLo
         return Err(NoParent.into());
     }
     push.leave_half_the_cores();
-    offer_packs(&mut push, &sealed)?;
+    push.offer_packs(&sealed)?;
     changes.regions.iter().try_for_each(|(name, region)| ingest_unsaved(&mut push, name, region))?;
     if let Some((name, disk)) = &disk {
         push.ingest_changes(name, disk.source(), disk.changed())?;

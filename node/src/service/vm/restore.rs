@@ -161,7 +161,7 @@ impl Restorer<'_> {
         if let Some(what) = of_pushed_files(&*settings.driver, &manifest) {
             return Err(PrepareError::Files(what));
         }
-        let mut vm = settings.driver.prepare_machine(&settings.machine(), &settings.run, self.mode)?;
+        let mut vm = settings.driver.prepare(&settings.machine(), &settings.run, self.mode)?;
         let mut backing = Backing::new(self.repairer(), snapshot, manifest.base(), remote.clone());
         let open = |name: &str| match loaded.filter(|_| name == REGION_RAM) {
             // The file changes only after the replay.

@@ -6,9 +6,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
-use sustain_proto::internal::LostChunks;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{RegionName, SnapshotId};
+use sustain_proto::{LostChunks, RegionName, SnapshotId};
 use sustain_store::{ChunkRead, Push, PushError, ReadError, RegionSource, SnapshotReader, Store};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;

@@ -270,8 +270,8 @@ impl Worker {
         let ports = |forwards: &[PortForward]| -> BTreeSet<u16> {
             forwards.iter().map(|forward| forward.guest_port).collect()
         };
-        if vm.power() == Power::On && ports(vm.forwards()) != ports(&spec.vm.forwards) {
-            errors.extend(vm.set_forwards(&spec.vm.forwards).err());
+        if vm.power() == Power::On && ports(vm.forwards()) != ports(&spec.forwards) {
+            errors.extend(vm.set_forwards(&spec.forwards).err());
             self.ports.iter().for_each(|ports| ports.replace(vm.forwards()));
         }
         let lacks_gateway =

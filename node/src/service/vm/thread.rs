@@ -12,9 +12,9 @@ use std::{io, thread};
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
-use sustain_vmdriver::internal::{KernelState, PortReader};
 use sustain_vmdriver::{
-    ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, StartError, Vm, remove_left_behind,
+    ChannelEnd, ChannelLink, GuestError, KernelState, PortReader, Power, RestoreMode, SharedHold, StartError,
+    Vm, remove_left_behind,
 };
 use tokio::sync::mpsc;
 
@@ -345,7 +345,7 @@ impl Worker {
     fn boot(&mut self, term: Term) {
         self.stop();
         drop(self.follower.take());
-        match self.settings.driver.start_machine(&self.settings.machine(), &self.settings.run) {
+        match self.settings.driver.start(&self.settings.machine(), &self.settings.run) {
             Ok(vm) => {
                 let position = Position::start(term, None, None);
                 self.install(vm, position, None, Start::Booted);

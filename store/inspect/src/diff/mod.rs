@@ -53,7 +53,6 @@ pub struct RegionDiff {
 
 /// The differences in one region, which may be a partitioned disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct DiskDiff {
     /// The region as a whole.
     #[serde(flatten)]
@@ -64,7 +63,6 @@ pub struct DiskDiff {
 
 /// An error from [`compare`].
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DiffError {
     /// The snapshots belong to different services.
     #[error("the snapshots belong to two services, {before} and {after}")]

@@ -10,7 +10,6 @@ use crate::view::ChunkFault;
 
 /// The changes in one partition, as the later snapshot's partition table defines it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct PartitionDiff {
     /// Its number: 1 for `vda1`.
     pub number: u32,

@@ -7,7 +7,6 @@ use sustain_proto::human::quoted_path;
 
 /// An error in mounting or unmounting a store.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum MountError {
     /// The mount point does not exist, is not a directory, or is inaccessible.
     #[error("{} is not a usable mount directory", path.display())]

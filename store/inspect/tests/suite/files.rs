@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use sustain_inspect::internal::{CopyOptions, FileError, copy, stream};
+use sustain_inspect::{CopyOptions, FileError, copy, stream};
 use sustain_store::Progress;
 use sustain_testkit::host::{Need, lacks};
 

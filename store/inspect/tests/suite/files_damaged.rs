@@ -5,7 +5,7 @@ use std::fs;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use sustain_inspect::internal::{Copied, FileError, copy};
+use sustain_inspect::{Copied, FileError, copy};
 use sustain_store::NoProgress;
 use sustain_testkit::host::{Need, lacks};
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sustain_inspect::internal::{Copied, CopyOptions, Disk, FileError, copy};
+use sustain_inspect::{Copied, CopyOptions, Disk, FileError, copy};
 use sustain_store::NoProgress;
 use sustain_testkit::host::tool;
 

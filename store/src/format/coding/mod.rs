@@ -18,7 +18,6 @@ use matrix::{Matrix, generator, invert, mix, times};
 
 /// An error from encoding or decoding fragments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum CodingError {
     /// The number of distinct fragments is not the number needed, or a fragment number is out of range.
     #[error("expected {needed} distinct fragments out of {total}")]

@@ -7,7 +7,6 @@ use crate::write::error::PushError;
 
 /// An error from a rebase. The store is unchanged.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RebaseError {
     /// A push or another rebase of the service is in progress.
     #[error("a push or another rebase of {service} is in progress")]

@@ -13,9 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use sustain_proto::internal::{LostChunks, SECTOR_BYTES, markers};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{ChunkId, PackId, PackRef, Region, RegionName, SnapshotId};
+use sustain_proto::{
+    ChunkId, LostChunks, PackId, PackRef, Region, RegionName, SECTOR_BYTES, SnapshotId, markers,
+};
 
 use super::chunk_reader::{ChunkReader, Chunks};
 use super::content::data_bytes;
@@ -48,7 +49,6 @@ pub struct RestoreReport {
 
 /// An error from a restore.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RestoreError {
     /// The target cannot be written.
     #[error("could not write region {region}")]

@@ -76,10 +76,6 @@ struct Part {
     path: Option<PathBuf>,
 }
 
-// Part of the public API. A panic cannot leave `open` inconsistent, but `parking_lot` locks lack these traits.
-impl std::panic::UnwindSafe for DirectoryTarget {}
-impl std::panic::RefUnwindSafe for DirectoryTarget {}
-
 impl DirectoryTarget {
     /// Restores into this directory, creating it if necessary.
     #[must_use]

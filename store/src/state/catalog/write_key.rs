@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sustain_proto::internal::needed_keys;
-use sustain_proto::{KeyId, ServiceName};
+use sustain_proto::{KeyId, ServiceName, needed_keys};
 
 use super::Catalog;
 use crate::error::Fault;

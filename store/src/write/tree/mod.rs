@@ -8,8 +8,10 @@ pub(crate) mod list;
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
-use sustain_proto::internal::{FormerKey, former_keys, set_former_keys};
-use sustain_proto::{ChunkId, ManifestV2, PackRef, PlacedChunk, Region, RegionName, chunk_count};
+use sustain_proto::{
+    ChunkId, FormerKey, ManifestV2, PackRef, PlacedChunk, Region, RegionName, chunk_count, former_keys,
+    set_former_keys,
+};
 
 use super::builder::Built;
 use super::error::PushError;

@@ -128,7 +128,7 @@ fn long_space_packs_memory_and_work_stay_level_over_100_000_snapshots() {
     let mut allocated = Vec::new();
     let measure = |store: &Store| {
         std::thread::sleep(Duration::from_secs(60));
-        sustain_store::internal::shrink_idle_cache(store);
+        store.shrink_idle_cache();
         allocated.push(allocated_bytes());
     };
     run(

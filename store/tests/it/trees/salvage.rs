@@ -1,8 +1,6 @@
 //! A push continues a damaged snapshot, and reads from its source only what is unreadable.
 
-use sustain_proto::PackRef;
-use sustain_proto::internal::Loss;
-use sustain_store::internal::begin_salvage;
+use sustain_proto::{Loss, PackRef};
 use sustain_store::{PushError, ReadError};
 
 use super::*;
@@ -22,7 +20,7 @@ fn rot(store: &Store, pack: PackRef) {
 
 fn salvage(store: &Store) -> Result<Push, PushError> {
     let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([7; 32]), nonce: 9 };
-    begin_salvage(store, PushRequest { service: service("mail"), lineage, time_ms: 0 })
+    store.begin_salvage(PushRequest { service: service("mail"), lineage, time_ms: 0 })
 }
 
 fn largest(packs: &[PackRef]) -> PackRef {

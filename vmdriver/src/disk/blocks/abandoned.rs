@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
-use sustain_proto::PackId;
-use sustain_proto::internal::Loss;
+use sustain_proto::{Loss, PackId};
 
 #[derive(Debug, Default)]
 struct State {

@@ -1,13 +1,11 @@
 //! A snapshot in the local store as the source of a disk's blocks.
 
 use std::fmt;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sustain_proto::{PackId, RegionName};
-use sustain_store::internal::{damaged_pack, is_read_alone};
-use sustain_store::{ChunkRead, ReadError, SnapshotReader};
+use sustain_store::{ChunkRead, ReadError, SnapshotReader, damaged_pack};
 
 use super::Abandoned;
 use crate::driver::{BlockSource, ChunkContent, REGION_DISK, Unavailable};
@@ -30,10 +28,6 @@ impl fmt::Debug for SnapshotBlocks {
         f.debug_struct("SnapshotBlocks").field("reader", &self.reader).finish_non_exhaustive()
     }
 }
-
-// Part of the public API; a parking_lot lock does not provide it automatically.
-impl RefUnwindSafe for SnapshotBlocks {}
-impl UnwindSafe for SnapshotBlocks {}
 
 impl SnapshotBlocks {
     /// Serves the region [`REGION_DISK`]. Returns `None` if the snapshot has no disk.
@@ -109,7 +103,7 @@ impl BlockSource for SnapshotBlocks {
     }
 
     fn is_quick(&self, chunk: u64) -> bool {
-        is_read_alone(&self.reader, &self.region, chunk)
+        self.reader.is_read_alone(&self.region, chunk)
     }
 
     fn may_be_lost(&self, chunk: u64) -> bool {

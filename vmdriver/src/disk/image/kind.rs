@@ -16,7 +16,6 @@ const ISO_APPENDED_BYTES_MAX: u64 = 256 << 20;
 
 /// What a file contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FileKind {
     /// A plain copy of a disk, or any other file without a known signature.
     Raw,

@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use sustain_proto::internal::markers;
-use sustain_proto::is_zero;
 use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{is_zero, markers};
 
 use super::read_timeout::ReadTimeout;
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};

@@ -84,7 +84,7 @@ impl Lan {
             return Ok(None);
         };
         Ok(Some(Self {
-            service: spec.vm.service.clone(),
+            service: spec.service.clone(),
             interface: interface.clone(),
             mac: *mac,
             hold: hold.clone(),

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
-use sustain_proto::internal::Span;
+use sustain_proto::Span;
 
 use super::Clock;
 use super::history::Reading;

@@ -6,7 +6,6 @@ use sustain_proto::human::{NotText, Size};
 
 /// Why a seed cannot be built. `origin` names the file or option that the input came from.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SeedError {
     /// A file cannot be read.
     #[error("cannot read {origin}")]

@@ -1,10 +1,9 @@
 //! Checks the host's requirements for a VM: a QEMU binary, its version, the guest's files and free memory.
 
 use std::ffi::{OsStr, OsString};
-use std::fs;
-use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use sustain_proto::human::Size;
 
@@ -27,7 +26,7 @@ const QEMU_OLDEST_PARALLEL: (u64, u64) = (10, 0);
 
 /// Resolves the spec's QEMU to an executable path.
 pub(crate) fn find_qemu(spec: &MachineSpec) -> Result<PathBuf, CheckError> {
-    let wanted = spec.vm.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
+    let wanted = spec.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
     // QEMU could emulate the guest on another architecture, but write tracking assumes the page size of x86.
     if !cfg!(target_arch = "x86_64") {
         let why = format!("VMs need an x86-64 machine, and this one is {}", std::env::consts::ARCH);
@@ -95,9 +94,8 @@ fn parse_version(line: &str) -> Option<(u64, u64)> {
 /// Checks that the guest's boot files can be opened. The disk image is needed only for booting, because a restore
 /// takes the disk from the snapshot.
 pub(crate) fn check_guest_files(spec: &MachineSpec, boots: bool) -> Result<(), CheckError> {
-    let disk = if boots { spec.vm.disk.as_ref().map(|disk| &disk.image) } else { None };
-    let files =
-        [("kernel", spec.vm.kernel.as_ref()), ("initramfs", spec.vm.initramfs.as_ref()), ("disk", disk)];
+    let disk = if boots { spec.disk.as_ref().map(|disk| &disk.image) } else { None };
+    let files = [("kernel", spec.kernel.as_ref()), ("initramfs", spec.initramfs.as_ref()), ("disk", disk)];
     for (what, path) in files.into_iter().filter_map(|(what, path)| Some((what, path?))) {
         check_file(what, path, 0..=u64::MAX)?;
     }
@@ -124,7 +122,7 @@ pub(crate) fn check_file(
 
 /// The memory for a VM, its QEMU, and `copy_bytes` for snapshots.
 pub(crate) const fn memory_needed(spec: &MachineSpec, copy_bytes: u64) -> u64 {
-    spec.vm.memory_bytes.saturating_add(limits::QEMU_OVERHEAD_BYTES).saturating_add(copy_bytes)
+    spec.memory_bytes.saturating_add(limits::QEMU_OVERHEAD_BYTES).saturating_add(copy_bytes)
 }
 
 /// Checks that the host has enough memory for the VM plus `copy_bytes` for snapshots, and returns the available
@@ -133,7 +131,7 @@ pub(crate) fn check_memory(spec: &MachineSpec, copy_bytes: u64) -> Result<u64, C
     let available_bytes = memory_available()?;
     let needed_bytes = memory_needed(spec, copy_bytes);
     if available_bytes < needed_bytes {
-        return Err(CheckError::Memory { service: spec.vm.service.clone(), needed_bytes, available_bytes });
+        return Err(CheckError::Memory { service: spec.service.clone(), needed_bytes, available_bytes });
     }
     Ok(available_bytes)
 }
@@ -143,7 +141,7 @@ mod tests {
     use sustain_proto::ServiceName;
 
     use super::*;
-    use crate::spec::plain_machine;
+    use crate::spec::MachineSpec;
 
     #[test]
     fn versions_are_parsed_and_other_output_is_rejected() {
@@ -158,10 +156,10 @@ mod tests {
 
     #[test]
     fn a_vm_larger_than_the_host_is_refused() {
-        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
-        spec.vm.kernel = Some("/nowhere/vmlinuz".into());
+        let mut spec = MachineSpec::new(ServiceName::new("mail").unwrap());
+        spec.kernel = Some("/nowhere/vmlinuz".into());
         assert!(check_memory(&spec, 0).is_ok(), "the test host must have 256 MiB free");
-        spec.vm.memory_bytes = 1 << 50;
+        spec.memory_bytes = 1 << 50;
         let error = check_memory(&spec, 0).unwrap_err();
         assert!(
             matches!(error, CheckError::Memory { needed_bytes, .. } if needed_bytes > 1 << 50),
@@ -182,10 +180,10 @@ mod tests {
 
     #[test]
     fn missing_files_and_programs_are_named() {
-        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
-        spec.vm.kernel = Some("/nowhere/vmlinuz".into());
+        let mut spec = MachineSpec::new(ServiceName::new("mail").unwrap());
+        spec.kernel = Some("/nowhere/vmlinuz".into());
         assert!(check_guest_files(&spec, true).unwrap_err().to_string().contains("kernel /nowhere/vmlinuz"));
-        spec.vm.kernel = Some("/".into());
+        spec.kernel = Some("/".into());
         assert!(check_guest_files(&spec, true).is_err(), "a directory is not a kernel");
         let error = qemu_version(Path::new("/nowhere/qemu")).unwrap_err();
         assert!(error.to_string().contains("/nowhere/qemu"), "{error}");

@@ -50,7 +50,6 @@ fn program() -> Vec<u8> {
 
 /// Whether a QEMU can use KVM on this host, or why not.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum KvmState {
     /// It can.
     Works,

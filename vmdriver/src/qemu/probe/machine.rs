@@ -31,25 +31,25 @@ static FOUND: Mutex<BTreeMap<Vec<OsString>, Verdict>> = Mutex::new(BTreeMap::new
 /// machine in each QEMU release.
 pub(crate) fn check(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<String, CheckError> {
     probe(qemu, command_line(qemu, spec, accel, 16 << 20)?, &[qemu])?.map_err(|reason| CheckError::Machine {
-        machine: spec.vm.machine.clone(),
-        cpu: spec.vm.cpu.clone(),
+        machine: spec.machine.clone(),
+        cpu: spec.cpu.clone(),
         reason,
     })
 }
 
 /// Checks that QEMU can load the spec's kernel and initramfs, if it has any.
 pub(crate) fn check_kernel(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<(), CheckError> {
-    let Some(kernel) = &spec.vm.kernel else { return Ok(()) };
+    let Some(kernel) = &spec.kernel else { return Ok(()) };
     // The initramfs must fit into the memory below 2 GiB.
-    let mut line = command_line(qemu, spec, accel, spec.vm.memory_bytes.min(2 << 30))?;
+    let mut line = command_line(qemu, spec, accel, spec.memory_bytes.min(2 << 30))?;
     let mut files = vec![qemu];
-    for (option, path) in [("-kernel", Some(kernel)), ("-initrd", spec.vm.initramfs.as_ref())] {
+    for (option, path) in [("-kernel", Some(kernel)), ("-initrd", spec.initramfs.as_ref())] {
         if let Some(path) = path {
             line.extend([option.into(), path.into()]);
             files.push(path);
         }
     }
-    line.extend(["-append".into(), spec.vm.kernel_args.as_str().into()]);
+    line.extend(["-append".into(), spec.kernel_args.as_str().into()]);
     probe(qemu, line, &files)?.map(drop).map_err(|reason| CheckError::Kernel { path: kernel.clone(), reason })
 }
 
@@ -102,14 +102,14 @@ fn command_line(
     accel: Accel,
     memory_bytes: u64,
 ) -> Result<Vec<OsString>, CheckError> {
-    let cpu = host_cpu::argument(qemu, &spec.vm.cpu, accel)?;
-    let cpus = spec.vm.cpus.to_string();
+    let cpu = host_cpu::argument(qemu, &spec.cpu, accel)?;
+    let cpus = spec.cpus.to_string();
     let memory = format!("{}M", memory_bytes >> 20);
     let mut arguments = [
         ["-name", "sustain:probe"].as_slice(),
         &["-nodefaults", "-no-user-config", "-S"],
         &["-display", "none"],
-        &["-machine", &spec.vm.machine],
+        &["-machine", &spec.machine],
         &["-accel", if accel == Accel::Kvm { "kvm" } else { "tcg,thread=multi,tb-size=16" }],
         &["-cpu", &cpu],
         &["-smp", &cpus],

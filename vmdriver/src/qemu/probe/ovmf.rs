@@ -22,7 +22,6 @@ const PLACES: [(&str, &str); 6] = [
 
 /// The files of an OVMF build.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Ovmf {
     /// The firmware.
     pub code: PathBuf,

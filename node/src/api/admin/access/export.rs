@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::internal::describe_markers;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at};
+use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at, describe_markers};
 use sustain_store::{SnapshotReader, Store};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
@@ -31,7 +30,6 @@ const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
 /// A request for the contents of regions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ExportCall {
     /// The service.
     pub service: ServiceName,

@@ -14,7 +14,6 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 /// A step of an export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ExportEvent {
     /// The snapshot is being fetched from other nodes.
     Fetching {
@@ -49,7 +48,6 @@ pub enum ExportEvent {
 
 /// The snapshot of an export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Exported {
     /// Its ID.
     pub snapshot: SnapshotId,

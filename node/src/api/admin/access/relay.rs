@@ -34,7 +34,6 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// A request for a service's primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct AccessCall {
     /// The service.
     pub service: ServiceName,

@@ -1,6 +1,6 @@
 //! Logic: judges the buffers that the kernel has granted to the cluster's socket.
 
-use sustain_gossip::internal::SocketBuffers;
+use sustain_gossip::SocketBuffers;
 use sustain_gossip::limits::SOCKET_BUFFER_BYTES;
 use sustain_proto::human::Size;
 

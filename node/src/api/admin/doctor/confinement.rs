@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use sustain_vmdriver::internal::{Gap, confinement_gaps, is_exempt_from_landlock, is_readable_when_confined};
+use sustain_vmdriver::{Gap, confinement_gaps, is_exempt_from_landlock, is_readable_when_confined};
 
 use super::finding::Finding;
 use crate::config::Config;

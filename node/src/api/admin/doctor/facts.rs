@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use sustain_gossip::internal::PacketSizes;
+use sustain_gossip::PacketSizes;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::{KvmState, TrackingReport};
 

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// How serious a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Level {
     /// Nothing needs to be done.
     Ok,
@@ -17,7 +16,6 @@ pub enum Level {
 
 /// What one check found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Finding {
     /// The name of the check, such as `kvm`. A check can have several findings.
     pub check: String,

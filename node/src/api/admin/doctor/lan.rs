@@ -2,14 +2,14 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use sustain_vmdriver::internal::{check_lan_interface, lan_handicaps};
+use sustain_vmdriver::{check_lan_interface, lan_handicaps};
 
 use super::facts::Peer;
 use super::finding::Finding;
-use crate::config::NodeSettings;
+use crate::config::Config;
 
-pub(super) fn examine(node: &NodeSettings, peers: &[Peer]) -> Vec<Finding> {
-    let Some(interface) = &node.options.lan_interface else { return Vec::new() };
+pub(super) fn examine(node: &Config, peers: &[Peer]) -> Vec<Finding> {
+    let Some(interface) = &node.lan_interface else { return Vec::new() };
     if let Err(error) = check_lan_interface(interface) {
         return vec![Finding::failure("lan", error.to_string(), "docs/guide/lan.md describes the set-up")];
     }

@@ -12,13 +12,11 @@ mod running;
 
 use std::sync::Arc;
 
-use sustain_gossip::internal::socket_buffers;
-
 use super::dispatch::Handlers;
 use super::routes;
 use super::state::AdminState;
 use crate::api::monitor::key_concerns;
-use crate::config::NodeSettings;
+use crate::config::Config;
 use crate::failure::Failure;
 
 pub use finding::{Finding, Level};
@@ -30,7 +28,7 @@ pub(super) fn register(handlers: &mut Handlers) {
 async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
     let config = state.current_config();
     let keys = key_concerns(&state).await;
-    let buffers = socket_buffers(&state.cluster);
+    let buffers = state.cluster.socket_buffers();
     let facts = running::facts(state).await?;
     let mut findings = findings_of(&facts, Some(&config));
     findings.push(buffers::judge(buffers));
@@ -45,14 +43,14 @@ async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
 /// Examines this machine from the calling process, for a node that is not running or does not exist yet. Blocks for
 /// as long as QEMU's probes take.
 #[must_use]
-pub fn examine(node: Option<&NodeSettings>) -> Vec<Finding> {
+pub fn examine(node: Option<&Config>) -> Vec<Finding> {
     findings_of(&observe::stopped(node), node)
 }
 
-fn findings_of(facts: &facts::Facts, node: Option<&NodeSettings>) -> Vec<Finding> {
+fn findings_of(facts: &facts::Facts, node: Option<&Config>) -> Vec<Finding> {
     let mut findings = judge::judge(facts);
     if let Ok(qemu) = &facts.qemu {
-        findings.extend(confinement::examine(&qemu.path, node.map(|node| &node.config)));
+        findings.extend(confinement::examine(&qemu.path, node));
     }
     findings
 }

@@ -11,16 +11,16 @@ use sustain_gossip::{KeyError, NodeKey};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::Hardware;
 use sustain_store::error_chain;
-use sustain_vmdriver::internal::plain_machine;
 use sustain_vmdriver::limits::MEMORY_BYTES_MIN;
 use sustain_vmdriver::{
-    Accel, CPU_DEFAULT, CheckError, DiskSpec, KvmState, QemuDriver, VmDriver, find_ovmf, kvm_state,
+    Accel, CPU_DEFAULT, CheckError, DiskSpec, KvmState, MachineSpec, QemuDriver, VmDriver, find_ovmf,
+    kvm_state,
 };
 
 use super::facts::{Account, Facts, Keys, Qemu, Service, ServiceState, Space, Volume};
 use super::ports;
 use crate::config::drivers::{driver_of, machine_of};
-use crate::config::{Config, NodeSettings, ResolvedService, SecretError, lacks_secret};
+use crate::config::{Config, ResolvedService, SecretError, lacks_secret};
 use crate::service::{RestoreProof, with_running_hardware};
 
 /// The user and the directory of a node that the package installs.
@@ -43,13 +43,13 @@ pub(super) struct Known {
 }
 
 /// The facts about a node that is not running, or about a machine without one.
-pub(super) fn stopped(node: Option<&NodeSettings>) -> Facts {
+pub(super) fn stopped(node: Option<&Config>) -> Facts {
     let known = |settings: ResolvedService| {
         let has_key = node.is_some_and(|node| lacks_secret(node, &settings).is_none());
         Known { settings, has_key, runs_here: false, consent_remedy: None, hardware: None, proof: None }
     };
     let services = node.iter().flat_map(|node| node.file_services()).map(|it| known(it.resolve())).collect();
-    let mut facts = host(node.map(|node| &node.config), services, None);
+    let mut facts = host(node, services, None);
     // The daemon runs as the owner of its key.
     let user = match node {
         Some(node) => node.key_file.metadata().ok().map(|found| found.uid().to_string()),
@@ -118,12 +118,12 @@ pub(super) fn host(
 /// Checks the smallest VM. Also returns the available memory, which respects the process's cgroup.
 fn qemu() -> (Result<Qemu, String>, Option<u64>) {
     let Ok(name) = ServiceName::new("doctor") else { return (Err("the probe has no name".to_owned()), None) };
-    let mut spec = plain_machine(name);
+    let mut spec = MachineSpec::new(name);
     // The check concerns a restore, which reads no image.
-    spec.vm.disk = Some(DiskSpec { image: "/dev/null".into() });
-    spec.vm.memory_bytes = MEMORY_BYTES_MIN;
-    spec.vm.accel = Accel::Tcg;
-    match QemuDriver::default().check_machine(&spec) {
+    spec.disk = Some(DiskSpec { image: "/dev/null".into() });
+    spec.memory_bytes = MEMORY_BYTES_MIN;
+    spec.accel = Accel::Tcg;
+    match QemuDriver::default().check(&spec) {
         Ok(report) => {
             let kvm = kvm_state(&report.qemu, CPU_DEFAULT);
             let qemu =
@@ -218,7 +218,7 @@ fn service(known: Known, vms: &Arc<dyn VmDriver>) -> Service {
         ServiceState::LacksConsent(remedy)
     } else if has_key {
         let spec = with_running_hardware(&machine_of(&settings), hardware);
-        match driver_of(&settings, vms).check_machine(&spec) {
+        match driver_of(&settings, vms).check(&spec) {
             Ok(_) => match proof {
                 None => ServiceState::CanRun,
                 Some(RestoreProof::Pending) => ServiceState::Unproven,

@@ -103,6 +103,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut config = Config::new(String::new(), String::new(), Vec::new());
         config.dns = Some(crate::config::DnsConfig {
+            mx: Vec::new(),
+            txt: Vec::new(),
             listen: listener.local_addr().unwrap(),
             zone: "home.example".to_owned(),
         });

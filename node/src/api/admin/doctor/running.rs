@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sustain_gossip::internal::{PacketSizes, packet_sizes};
-use sustain_gossip::{Cluster, PeerStatus, RequestError};
+use sustain_gossip::{Cluster, PacketSizes, PeerStatus, RequestError};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Reply};
 use sustain_store::error_chain;
@@ -35,29 +34,27 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
     let peers = peers(&state).await;
     let (config, mut problems, mut services) = (state.current_config(), state.node_problems(), Vec::new());
     for handle in state.services() {
-        let (Some(settings), Some((status, health))) =
-            (state.settings_of(handle.name()), handle.report().await)
-        else {
+        let (Some(settings), Some(status)) = (state.settings_of(handle.name()), handle.status().await) else {
             continue;
         };
         let no_primary = status.server.is_none().then(|| "there is no primary".to_owned());
         let problem = status.problem.map(|problem| problem.what).or(no_primary);
         problems.extend(problem.map(|what| (status.service, what)));
-        let missing = Consent::missing(&settings, &config.options.allow).filter(|_| settings.is_created);
+        let missing = Consent::missing(&settings, &config.allow).filter(|_| settings.is_created);
         let consent_remedy =
             missing.map(|missing| missing.remedy()).or_else(|| settings.network().lan_remedy());
         if let Some(remedy) = &consent_remedy {
             omit_repeated_remedy(&mut problems, handle.name(), remedy);
         }
         let (settings, runs_here) = ((*settings).clone(), status.vm_pid.is_some());
-        let own = health.standbys.into_iter().find(|standby| standby.id == state.cluster.node_id());
-        let proof = own.and_then(|standby| standby.proof).filter(|_| health.power.is_some());
+        let own = status.standbys.into_iter().find(|standby| standby.id == state.cluster.node_id());
+        let proof = own.and_then(|standby| standby.proof).filter(|_| status.power.is_some());
         services.push(Known {
             settings,
             has_key: true,
             runs_here,
             consent_remedy,
-            hardware: health.hardware,
+            hardware: status.hardware,
             proof,
         });
     }
@@ -98,7 +95,7 @@ async fn peers(state: &AdminState) -> Vec<Peer> {
             let (state, packets) = if is_off {
                 (PeerState::SwitchedOff, PacketSizes::Unknown)
             } else {
-                (state_of(&cluster, &status).await, packet_sizes(&cluster, status.peer.id).await)
+                (state_of(&cluster, &status).await, cluster.packet_sizes(status.peer.id).await)
             };
             Peer {
                 name: status.peer.name,

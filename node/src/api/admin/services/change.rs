@@ -118,7 +118,7 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     }
     let refused = |what| Failure::new(exit::USAGE, format!("cannot change {name}: {what}"));
     spec.check_change(&old).map_err(refused)?;
-    spec.check_readable(sustain_store::internal::capabilities(&state.store))?;
+    spec.check_readable(state.store.capabilities())?;
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
@@ -170,7 +170,7 @@ async fn report_with_primary(state: &AdminState, name: &ServiceName) -> Option<S
     let deadline = Instant::now() + PRIMARY_TIMEOUT;
     while Instant::now() < deadline {
         let report = ServiceReport::of(&handle).await?;
-        if report.health.power.is_some() {
+        if report.status.power.is_some() {
             return Some(report);
         }
         sleep(POLL_INTERVAL).await;
@@ -198,7 +198,7 @@ async fn check_end_of_log(state: &AdminState, name: &ServiceName, accepts_loss: 
     let members = state.definitions.members(name).await;
     let reachable = members.iter().filter(|member| member.state != MemberState::Unreachable);
     let present: Vec<&String> = reachable.map(|member| &member.name).collect();
-    let voters = report.health.log.map(|log| log.voters).unwrap_or_default();
+    let voters = report.status.log.map(|log| log.voters).unwrap_or_default();
     let present_voters = voters.iter().filter(|voter| present.contains(&&voter.name)).count();
     // A takeover needs more than half of both the members and the voters.
     if accepts_loss || (2 * present.len() >= members.len() && 2 * present_voters >= voters.len()) {

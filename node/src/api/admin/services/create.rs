@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::internal::Capability;
-use sustain_store::internal::capabilities;
+use sustain_proto::Capability;
 use sustain_store::{Progress, error_chain};
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
@@ -85,7 +84,7 @@ async fn run(
     spec.options.public.get_or_insert(false);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
     // A node of an older release could not read the key.
-    if spec.settings().reboots_by_default() && capabilities(&state.store).has(Capability::AutoReboot) {
+    if spec.settings().reboots_by_default() && state.store.capabilities().has(Capability::AutoReboot) {
         spec.hardware.auto_reboot.get_or_insert(true);
     }
     let warnings = check_boot(state, &mut spec).await?;

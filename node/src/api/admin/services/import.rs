@@ -16,9 +16,8 @@ use super::types::CreateCall;
 use super::upload::NextFile;
 use crate::api::boot_files::Creation;
 use crate::config::{self, BootFile, ServiceSpec};
-use crate::exit;
 use crate::failure::Failure;
-use crate::limits;
+use crate::{exit, limits};
 
 /// The space that an upload must leave free, so that the running services can still take snapshots. A guess.
 const FREE_BYTES_MIN: u64 = 64 << 20;
@@ -89,7 +88,7 @@ pub(super) fn receive(
         };
         if file == BootFile::Disk {
             boots.push(import_disk(&mut source, (&name, &target), spec, creation)?);
-            sustain_vmdriver::internal::mark_disposable(&target).map_err(cannot_write)?;
+            sustain_vmdriver::mark_disposable(&target).map_err(cannot_write)?;
             continue;
         }
         let stored = copy(&mut source, &target, creation).map_err(failed)?;

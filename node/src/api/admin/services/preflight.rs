@@ -35,7 +35,7 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
         return Err(Failure::new(exit::BUSY, what).with_hint(hint));
     }
     spec.check().map_err(|what| Failure::new(exit::USAGE, format!("cannot create {name}: {what}")))?;
-    spec.check_readable(sustain_store::internal::capabilities(&state.store))?;
+    spec.check_readable(state.store.capabilities())?;
     let settings = local(state, spec);
     name_is_free(state, name).await?;
     consent(state, &settings, None)?;
@@ -104,7 +104,7 @@ pub(super) fn consent(
     settings: &ResolvedService,
     before: Option<&ServiceSpec>,
 ) -> Result<(), Failure> {
-    let mut allowed = state.current_config().options.allow.clone();
+    let mut allowed = state.current_config().allow.clone();
     allowed.extend(before.into_iter().flat_map(|before| Consent::needed_by(&before.service)));
     match Consent::missing(settings, &allowed) {
         None => Ok(()),
@@ -290,7 +290,7 @@ pub(super) async fn host(
     settings: &ResolvedService,
 ) -> Result<Result<CheckReport, CheckError>, Failure> {
     let (driver, machine) = (driver_of(settings, &state.driver), machine_of(settings));
-    blocking(move || Ok(driver.check_machine(&machine))).await
+    blocking(move || Ok(driver.check(&machine))).await
 }
 
 pub(super) fn cannot_run(name: &ServiceName, why: &str) -> Failure {

@@ -8,7 +8,6 @@ use crate::definitions::{Definition, Member, Target};
 
 /// A service as this node knows it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ServiceView {
     /// Its name.
     pub service: ServiceName,
@@ -22,7 +21,6 @@ pub struct ServiceView {
 
 /// A definition that this node may change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Editable {
     /// The definition.
     pub definition: Definition,
@@ -32,7 +30,6 @@ pub struct Editable {
 
 /// Creates a service. The upload continues with its [boot files](ServiceSpec::boot_files), in their order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CreateCall {
     /// The settings. The node fills in the firmware, disk size and accelerator.
     pub spec: ServiceSpec,
@@ -50,7 +47,6 @@ impl CreateCall {
 
 /// Replaces the settings of a service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SetCall {
     /// The version that is replaced.
     pub target: Target,
@@ -77,7 +73,6 @@ impl SetCall {
 
 /// Deletes, undeletes or purges a service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DeleteCall {
     /// The version that the caller has seen.
     pub target: Target,
@@ -96,7 +91,6 @@ impl DeleteCall {
 
 /// The result of a change to a definition.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Changed {
     /// The service.
     pub service: ServiceName,

@@ -174,8 +174,9 @@ impl Cluster {
         if self.logs.nodes[node].is_sync {
             machine.sync_mode().enter();
         }
-        let known = Event::Known(self.nodes[node].store.clone());
-        assert!(machine.handle(self.now_ms, known, &mut self.random).is_empty());
+        let known = Input::Known(self.nodes[node].store.clone());
+        machine.input(self.now_ms, known, &mut self.random);
+        assert!(machine.take_effects().is_empty());
         self.nodes[node].machine = Some(machine);
         self.nodes[node].incarnation += 1;
         self.send(node, 1, Delivery::Input(Input::Tick));

@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::Rng;
-use sustain_log::internal::MemoryReplica;
-use sustain_log::{Election, Entry, Leader, Member, Reply, Request};
+use sustain_log::{Election, Entry, Leader, Member, MemoryReplica, Reply, Request};
 use sustain_proto::wire::{Readiness, SnapshotSummary};
 use sustain_proto::{Held, Term};
 

@@ -7,15 +7,13 @@ use std::collections::VecDeque;
 
 use sustain_proto::wire::{PendingRestart, PowerState, SharedPin};
 use sustain_proto::{Held, PinName, Term};
-use sustain_vmdriver::internal::Passage;
+use sustain_vmdriver::Passage;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use self::polled::Polled;
 use super::Driver;
-use crate::exit;
 use crate::failure::Failure;
-use crate::limits;
 use crate::logic::Role;
 use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step, Update};
 use crate::service::jobs::apply;
@@ -25,6 +23,7 @@ use crate::service::jobs::host::printable;
 use crate::service::types::Symptom;
 use crate::service::types::requests::{Freed, Order, Outcome, Progress, Request, Response, Seed};
 use crate::service::vm::VmCommand;
+use crate::{exit, limits};
 
 /// The ID of a step that belongs to no command.
 const ABANDONED_ID: u64 = 0;

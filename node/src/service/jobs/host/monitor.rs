@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sustain_proto::human::Size;
-use sustain_store::error_chain;
-use sustain_store::internal::{RESERVE_BYTES_MIN, reserve_bytes};
-use sustain_vmdriver::internal::check_lan_interface;
-use sustain_vmdriver::{Accel, CheckError, CheckReport, ErrorKind, MachineSpec, SpaceReserve, VmDriver};
+use sustain_store::{RESERVE_BYTES_MIN, error_chain};
+use sustain_vmdriver::{
+    Accel, CheckError, CheckReport, ErrorKind, MachineSpec, SpaceReserve, VmDriver, check_lan_interface,
+};
 use tokio::sync::watch;
 
 use super::reserve::ReserveDisk;
@@ -109,13 +109,13 @@ pub(super) fn check_machine(
     mut spec: MachineSpec,
     held_bytes: impl FnOnce() -> u64,
 ) -> Result<CheckReport, CheckError> {
-    match driver.check_machine(&spec) {
+    match driver.check(&spec) {
         Err(CheckError::Memory { needed_bytes, available_bytes, .. })
             if needed_bytes <= available_bytes.saturating_add(held_bytes()) =>
         {
             // The other checks come after that of the memory.
-            spec.vm.memory_bytes = sustain_vmdriver::limits::MEMORY_BYTES_MIN;
-            driver.check_machine(&spec)
+            spec.memory_bytes = sustain_vmdriver::limits::MEMORY_BYTES_MIN;
+            driver.check(&spec)
         }
         checked => checked,
     }
@@ -136,7 +136,7 @@ impl Glance {
         let spec = settings.spec.clone();
         let network = settings.network.clone();
         let check = move || {
-            let room = driver.check_memory(&spec, spec.vm.memory_bytes, held_bytes);
+            let room = driver.check_memory(&spec, spec.memory_bytes, held_bytes);
             let link = network.lan_interface().map_or(Ok(()), check_lan_interface);
             Self {
                 lacks_memory: room.is_err_and(|error| error.kind() == ErrorKind::NoMemory),
@@ -172,7 +172,7 @@ pub(super) async fn monitor_host(
         let current = *orders.borrow_and_update();
         let store = settings.store.clone();
         let check =
-            move || (directories.check(current), directories.level(reserve_bytes(&store)), directories);
+            move || (directories.check(current), directories.level(store.reserve_bytes()), directories);
         let Ok((shortage, level, same)) = tokio::task::spawn_blocking(check).await else { return };
         directories = same;
         findings.send_modify(|found| {

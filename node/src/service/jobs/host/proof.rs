@@ -2,7 +2,7 @@
 
 use sustain_proto::Held;
 use sustain_proto::wire::SnapshotSummary;
-use sustain_vmdriver::internal::Proof;
+use sustain_vmdriver::Proof;
 
 use super::printable;
 use crate::service::status::RestoreProof;
@@ -150,7 +150,7 @@ impl Prover {
 #[cfg(test)]
 mod tests {
     use sustain_proto::{NodeId, SnapshotId, Term};
-    use sustain_vmdriver::internal::Installation;
+    use sustain_vmdriver::Installation;
 
     use super::*;
 

@@ -9,9 +9,7 @@ mod voters;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sustain_gossip::internal::log_carriers;
-use sustain_log::internal::WITNESS_SITE;
-use sustain_log::{Leader, Member, VoterStatus};
+use sustain_log::{Leader, Member, VoterStatus, WITNESS_SITE};
 use sustain_proto::{NodeId, Term, site_of};
 use sustain_vmdriver::OutputHold;
 use tokio::task::AbortHandle;
@@ -234,7 +232,7 @@ impl LogLeader {
         let voters = self.voters();
         let following = voters.iter().filter(|voter| voter.obstacle.is_none()).map(|voter| voter.node);
         let carriers = following.filter(|node| !machine.is_witness(node)).collect();
-        self.shared.choose_route(log_carriers(&cx.cluster, carriers));
+        self.shared.choose_route(cx.cluster.log_carriers(carriers));
         let replicas: Vec<NodeId> =
             self.shared.read(|leader| leader.replicas().collect()).unwrap_or_default();
         self.links.retain(|node, _| replicas.contains(node));

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 
-use sustain_log::internal::UnsavedTail;
+use sustain_log::UnsavedTail;
 use sustain_proto::{ServiceName, Term, TermOrigin};
 use sustain_store::{PushLineage, PushRequest, Store, error_chain};
 use tokio::sync::oneshot::error::TryRecvError;

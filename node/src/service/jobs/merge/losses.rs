@@ -5,21 +5,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::{GatherError, LineView};
+use sustain_gossip::{BranchView, GatherError};
 use sustain_proto::{Held, SnapshotId, Term};
 use sustain_store::{NoProgress, error_chain};
 
 use super::{Merger, absorb};
-use crate::clock;
 use crate::config::Duration;
 use crate::events::Happening;
-use crate::limits;
 use crate::logic::{Head, Machine, Missing};
 use crate::service::command::{Answer, Command, LossRequest, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;
 use crate::service::status::Loss;
 use crate::service::types::Symptom;
+use crate::{clock, limits};
 
 /// The contents of `losses.json`.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
@@ -40,8 +39,8 @@ pub(crate) struct Losses {
 }
 
 /// The head of each branch but that of `own`, unless a rebase has replaced it.
-fn other_heads(branches: Vec<LineView>, own: Term) -> Vec<Head> {
-    let head = |branch: LineView| {
+fn other_heads(branches: Vec<BranchView>, own: Term) -> Vec<Head> {
+    let head = |branch: BranchView| {
         let is_own =
             |(id, held): &(SnapshotId, Held)| held.term == branch.term && !branch.replaced.contains(id);
         let (snapshot, held) =

@@ -1,7 +1,6 @@
 //! Compares the table of pins with the store. All of this blocks.
 
 use sustain_proto::{Held, PinName, ServiceName};
-use sustain_store::internal::removed_pins;
 use sustain_store::{PinError, Store, error_chain};
 
 use crate::logic::pins::{Edit, Mirror, Pin, Stock};
@@ -39,7 +38,7 @@ fn forget_lost(
 ) -> Result<(), PinError> {
     let is_present = |name: &PinName, pin: &Pin| stock.pins.get(name) == Some(&pin.snapshot);
     if mirror.stored.iter().any(|(name, pin)| !is_present(name, pin)) {
-        let removed = removed_pins(store, service)?;
+        let removed = store.removed_pins(service)?;
         mirror.stored.retain(|name, pin| is_present(name, pin) || removed.has_at(name, pin.snapshot));
     }
     Ok(())

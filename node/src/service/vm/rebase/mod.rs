@@ -14,7 +14,6 @@ use std::thread::JoinHandle;
 use std::{io, thread};
 
 use sustain_proto::{KeyId, ServiceName};
-use sustain_store::internal::prepare_thorough_rebase;
 use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
 use tokio_util::sync::CancellationToken;
 
@@ -85,7 +84,7 @@ impl BackgroundRebase {
         let prepare = move || {
             let mut prepared = match occasion {
                 Occasion::Growth | Occasion::Age => store.prepare_rebase_with(&service, options, &cancel)?,
-                Occasion::Collection => prepare_thorough_rebase(&store, &service, options, &cancel)?,
+                Occasion::Collection => store.prepare_thorough_rebase(&service, options, &cancel)?,
             };
             if occasion == Occasion::Age {
                 let effect = prepared.preview()?;

@@ -11,8 +11,7 @@
 
 use std::time::Duration;
 
-use sustain_proto::internal::Capability;
-use sustain_store::internal::capabilities;
+use sustain_proto::Capability;
 
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
@@ -77,7 +76,7 @@ impl Running {
             return None;
         }
         let is_possible = self.coverage.has_cuts()
-            || (capabilities(&self.settings.store).has(Capability::DiskMode)
+            || (self.settings.store.capabilities().has(Capability::DiskMode)
                 && self.vm.hardware().is_none_or(|hardware| hardware.disk_bytes.is_some()));
         is_possible.then_some(period)
     }

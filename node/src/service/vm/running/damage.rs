@@ -9,9 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sustain_proto::internal::{Capability, Loss};
-use sustain_proto::{PackId, PinName, RegionName, SnapshotId};
-use sustain_store::internal::{begin_salvage, capabilities, lost_chunks};
+use sustain_proto::{Capability, Loss, PackId, PinName, RegionName, SnapshotId};
 use sustain_store::{ErrorKind, Push, Store, error_chain};
 use sustain_vmdriver::REGION_DISK;
 
@@ -98,7 +96,7 @@ impl Running {
     fn find_healing(&mut self) -> Result<Option<Healing>, Failure> {
         let store = self.settings.store.clone();
         let Some(parent) = self.parent else { return Ok(None) };
-        if self.remainder().is_some() || lost_chunks(&store, parent).is_none() {
+        if self.remainder().is_some() || store.lost_chunks(parent).is_none() {
             return Ok(None);
         }
         let pins = pins_of_losses(&store, &self.settings.service).map_err(|failure| failure.error)?;
@@ -134,7 +132,7 @@ impl Running {
         if self.revert.is_none() {
             let store = self.settings.store.clone();
             let request = self.push_request();
-            let begin = || unless_busy(patience, || begin_salvage(&store, request.clone()));
+            let begin = || unless_busy(patience, || store.begin_salvage(request.clone()));
             match self.beside_checkpoints(begin)? {
                 Ok(push) if push.continues() => return Ok(Some(push)),
                 Ok(_) => {}
@@ -164,7 +162,7 @@ impl Running {
     pub(super) fn abandon_damaged_packs(&mut self, now_ms: u64) {
         let packs = self.damaged_packs();
         let is_allowed =
-            capabilities(&self.settings.store).has(Capability::LostChunks) && self.revert.is_none();
+            self.settings.store.capabilities().has(Capability::LostChunks) && self.revert.is_none();
         if packs.is_empty() || !is_allowed || self.awaits_repair(now_ms) {
             return;
         }

@@ -1,7 +1,6 @@
 //! Drives a key change to its end. That can take several rebases, and none waits for the guest to write anything.
 
-use sustain_proto::VersionedManifest;
-use sustain_proto::internal::needed_keys;
+use sustain_proto::{VersionedManifest, needed_keys};
 
 use super::{Phase, Running};
 use crate::service::vm::messages::VmReport;

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use parking_lot::Mutex;
-use sustain_log::internal::{is_large_for_idle_guest, shrink_cache, unsaved_chunks};
 use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::{PushReport, error_chain};
@@ -273,9 +272,9 @@ impl Running {
         let is_disk_only = matches!(self.coverage, Coverage::Disk);
         let is_large = |recorder: &Recorder| {
             self.logging.trimmed_bytes >= limits::COPIED_BYTES_CALM
-                || (is_disk_only && unsaved_chunks(&recorder.overlay) >= limits::DISK_UNSAVED_CHUNKS_DUE)
+                || (is_disk_only && recorder.overlay.unsaved_chunks() >= limits::DISK_UNSAVED_CHUNKS_DUE)
                 || if is_idle {
-                    is_large_for_idle_guest(&recorder.overlay)
+                    recorder.overlay.is_large_for_idle_guest()
                 } else {
                     recorder.overlay.is_large()
                 }
@@ -308,7 +307,7 @@ impl Running {
         // The cache is full of what clients have changed. Background work refills as much of it as it needs.
         let is_unattended = self.throttle.is_unattended(self.clock.now_ms());
         if is_unattended && !self.logging.was_unattended {
-            shrink_cache(&mut recorder.overlay, limits::UNATTENDED_CACHED_CHUNKS_MAX);
+            recorder.overlay.shrink_cache(limits::UNATTENDED_CACHED_CHUNKS_MAX);
         }
         drop(locked);
         self.logging.was_unattended = is_unattended;
@@ -426,7 +425,7 @@ impl Running {
             if let Some(recorder) = &mut *self.logging.recorder.lock() {
                 recorder.overlay.saved(changes);
                 if matches!(self.coverage, Coverage::Disk) {
-                    shrink_cache(&mut recorder.overlay, limits::DISK_CACHED_CHUNKS_MAX);
+                    recorder.overlay.shrink_cache(limits::DISK_CACHED_CHUNKS_MAX);
                 }
             }
             // A head that was merged after this snapshot began belongs to the next one.

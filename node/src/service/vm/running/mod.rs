@@ -18,10 +18,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
-use sustain_store::internal::Capabilities;
 use sustain_store::{
-    Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
-    SnapshotInfo, Store, error_chain,
+    Capabilities, Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions,
+    RebasePolicy, Retention, SnapshotInfo, Store, error_chain,
 };
 use sustain_vmdriver::{
     GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, SnapshotTimings, Vm, VmState, WakeReport,

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use sustain_store::PushReport;
-use sustain_store::internal::{RESERVE_BYTES_MIN, reserve_bytes};
+use sustain_store::{PushReport, RESERVE_BYTES_MIN};
 
 use super::evicting::space_of;
 use super::leaving::Leaving;
@@ -120,7 +119,7 @@ impl Running {
             return self.lift_limit();
         }
         let unsaved_bytes = position - self.writing.saved;
-        let reserve_bytes = reserve_bytes(&self.settings.store);
+        let reserve_bytes = self.settings.store.reserve_bytes();
         let is_attended = now_ms < self.writing.attended_until_ms;
         // A rebase takes over the sealed packs of disk mode as they are.
         let delta_bytes = if self.coverage.has_cuts() { 0 } else { self.writing.delta_bytes };

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use sustain_proto::internal::Capability;
-use sustain_store::internal::capabilities;
+use sustain_proto::Capability;
 
 use super::coverage::Coverage;
 use super::throttling::BootHold;
@@ -18,7 +17,7 @@ impl Running {
 
     /// Whether a cut from the stream may list zeroed ranges.
     pub(super) fn has_ranges(&self) -> bool {
-        capabilities(&self.settings.store).has(Capability::LogFormat3)
+        self.settings.store.capabilities().has(Capability::LogFormat3)
     }
 
     /// Leaves the cuts to the cutter while the guest serves and changes only its disk, and otherwise takes them back.

@@ -1,11 +1,9 @@
 //! Slows down the guest of a synchronous service as its [`Throttle`](crate::logic::throttle::Throttle) decides, and
 //! pauses a guest with outbound access while its boot is replicated.
 
-use sustain_log::internal::{encoded_bytes, unsaved_chunks};
 use sustain_log::limits::{PAGE_BYTES, UNSAVED_CHUNKS_MAX};
-use sustain_proto::internal::Capability;
+use sustain_proto::Capability;
 use sustain_store::error_chain;
-use sustain_store::internal::capabilities;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
 use super::coverage::Coverage;
@@ -70,7 +68,7 @@ impl Running {
 
     /// Whether the next checkpoint may encode pages as copies of others.
     pub(super) fn has_copies(&self) -> bool {
-        capabilities(&self.settings.store).has(Capability::Copies)
+        self.settings.store.capabilities().has(Capability::Copies)
             && self.log().backlog().is_none_or(|backlog| backlog.copied_bytes < COPIED_BYTES_MAX)
     }
 
@@ -90,7 +88,7 @@ impl Running {
 
     /// Whether further changes would not fit into memory before the snapshot that is being written is stored.
     fn awaits_saving(&self) -> bool {
-        let is_large = |recorder: &Recorder| unsaved_chunks(&recorder.overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4;
+        let is_large = |recorder: &Recorder| recorder.overlay.unsaved_chunks() >= UNSAVED_CHUNKS_MAX * 3 / 4;
         self.logging.is_saving() && self.logging.read(is_large) == Some(true)
     }
 
@@ -145,8 +143,7 @@ impl Running {
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
     fn sample_memory(&mut self, sampling: Sampling) -> Option<Sample> {
         let sample = self.vm.brakes()?.sample(sampling == Sampling::Scan)?;
-        let bytes =
-            self.logging.read(|recorder| encoded_bytes(&recorder.overlay, REGION_RAM, sample.pages))?;
+        let bytes = self.logging.read(|recorder| recorder.overlay.encoded_bytes(REGION_RAM, sample.pages))?;
         Some(Sample { encoded_bytes: bytes as u64 * sample.weight, chunks: sample.chunks })
     }
 

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use sustain_gossip::internal::PacketSizes;
+use sustain_gossip::PacketSizes;
 use sustain_gossip::limits::DATAGRAM_BYTES_MIN;
 use sustain_proto::human::{Size, quoted, quoted_path};
 use sustain_vmdriver::{KvmState, TrackingReport};
