@@ -54,32 +54,31 @@ RELEASE_WITH_COSTLY_CHECKPOINTS := 75efc0d8
 GUEST := $(or $(SUSTAIN_GUEST_DIR),target/guest)
 GUEST_CLOUD := $(or $(SUSTAIN_GUEST_CLOUD_DIR),target/guest-cloud)
 
-EXPERIMENTS := $(TARGET_DIR)/experiments
-EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/release/snapctl --scratch $(EXPERIMENTS)/scratch \
-	--guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail)
-
 MAIN_TARGETS := help help-all setup build deb appliance demo lint check test test-slow bench-kvm bench-failover \
 	bench-sync bench-store experiments fixture
 
 # A command that prints the named targets under their headings, or all targets if none is named.
 LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" substr($$0, 5) "\n" } \
-	/^[a-z0-9-]+:.*\#\# / && (names == "" || index(" " names " ", " " $$1 " ")) { \
-		printf "%s  %-20s %s\n", heading, $$1, $$2; heading = "" }' $(firstword $(MAKEFILE_LIST))
+	/^[a-z0-9.-]+:.*\#\# / && (names == "" || index(" " names " ", " " $$1 " ")) { \
+		printf "%s  %-26s %s\n", heading, $$1, $$2; heading = "" }' $(MAKEFILE_LIST)
 
 # The parts of the slow tier are read from this file, so that a new one cannot be forgotten.
 PARTS_OF_SLOW_TIER = $(filter-out test-slow, \
-	$(shell sed -nE 's/^\.PHONY: (test-.*|soak-.*|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
+	$(shell sed -nE 's/^\.PHONY: (test-[^.]*|soak-[^.]*|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
 
 # A part that would take more than 45 minutes has slices. `make PART SLICE=NAME` runs one, and `make PART` runs all.
 # The exception is test-faults, which without a slice runs the mode in DURABILITY.
 SCENARIOS := lan sites uplink bridged witness
-SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS))
-SLICES.test-compose := projects moving shares application gitea
+SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS)) command
+SLICES.test-compose := projects moving shares application gitea disk faults
+SLICES.test-connections := gateway lan dns page
+SLICES.test-package := install features systemd arm64
+SLICES.soak-household := weeks trims
 SLICES.test-images := cloud_image iso
 SLICES.test-qemu-versions := failover 10 11
 SLICES.test-long := 1 2 3 4
-SLICES.soak-crash := 1 2 3 4
-SLICES.soak-tracking := kernel compare
+SLICES.soak-crash := 1 2 3 4 concurrency
+SLICES.soak-tracking := kernel compare instant
 SLICES.sim := $(if $(SEED),replay,elections small middle large-2000 large-2002 large-2004 large-2006 large-2008)
 SLICES.soak-alarms := 1 2
 SLICES.fuzz := $(if $(NAMES),,1 2)
@@ -92,7 +91,9 @@ ifneq ($(filter-out sync disk async,$(DURABILITY)),)
 $(error DURABILITY must be sync or disk or async)
 endif
 # The option with which nextest runs one of the current target's numbered slices.
-PARTITION = $(if $(SLICE),--partition count:$(SLICES)/$(words $(SLICES.$@)))
+PARTITION = $(if $(SLICE),--partition count:$(SLICES)/$(words $(filter 1 2 3 4,$(SLICES.$@))))
+# The targets of a part whose slices have their own prerequisites.
+SLICE_TARGETS = $(addprefix $(1).,$(or $(filter $(SLICES.$(1)),$(SLICE)),$(SLICES.$(1))))
 
 ##@ Getting started
 
@@ -154,7 +155,7 @@ demo-mail: guest-mail ## Partition a mail server, accept mail on both sides, and
 ##@ The gate
 
 # These crates have their own lock files, which go out of date when a crate of the workspace gains a dependency.
-SEPARATE_CRATES := dev/fuzz/driver dev/bench/codes dev/experiments
+SEPARATE_CRATES := dev/fuzz/driver dev/experiments
 
 .PHONY: lint
 lint: ## Check formatting, lints, lock files and shell scripts
@@ -249,30 +250,33 @@ setup-connections: guest-db
 	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig dnsmasq-base:/usr/sbin/dnsmasq
 
 .PHONY: test-connections
-test-connections: setup-connections build ## Test client addresses, UDP, and connections that outlive the primary
+test-connections: $(call SLICE_TARGETS,test-connections) ## Test how clients reach a service
+
+.PHONY: test-connections.gateway
+test-connections.gateway: setup-connections build ## Test client addresses, UDP, and connections that outlive the primary
 	$(call WITH_RELEASE,$(RELEASE_WITHOUT_GATEWAY)) \
 	$(SLOW) --test suite -E 'test(/^connections::/) - test(/^connections::(lan|certificates)::/)'
 
-.PHONY: test-lan
-test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node
-	$(SLOW) --test suite -E 'test(/^connections::lan::/) - test(/::benchmark::/)'
+.PHONY: test-connections.lan
+test-connections.lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node
+	$(SLOW) --test suite -E 'test(/^connections::lan::/)'
 
-.PHONY: test-dns
-test-dns: setup ## Test the DNS hook with BIND, the DNS server with Unbound, and certificates with Caddy and Pebble
+.PHONY: test-connections.dns
+test-connections.dns: setup ## Test the DNS hook with BIND, the DNS server with Unbound, and certificates with Caddy and Pebble
 	dev/scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate \
 		unbound:/usr/sbin/unbound caddy:caddy pebble:pebble curl:curl openssl:openssl
 	$(SLOW) --test suite -E 'test(/^(dns_hook|dns_resolver|connections::certificates)::/)'
+
+.PHONY: test-connections.page
+test-connections.page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
+	dev/scripts/setup-packages chromium:chromium $(PROMTOOL_PACKAGE):promtool
+	$(SUITE) --ignored --nocapture --test-threads 1 status_page::
 
 .PHONY: test-archive
 test-archive: setup ## Test the archive on SeaweedFS, and read a snapshot's LVM, XFS and btrfs as the manual says
 	dev/scripts/setup-packages curl:curl rclone:rclone fuse3:fusermount3 guestfish:guestfish libguestfs-xfs:/usr/share/doc/libguestfs-xfs \
 		linux-image-cloud-amd64:/usr/share/doc/linux-image-cloud-amd64
 	$(WITH_SEAWEEDFS) $(SLOW) --test suite -E 'test(/^(archive::(s3|locked|damage)|disk_files)::/)'
-
-.PHONY: test-page
-test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
-	dev/scripts/setup-packages chromium:chromium $(PROMTOOL_PACKAGE):promtool
-	$(SUITE) --ignored --nocapture --test-threads 1 status_page::
 
 .PHONY: test-mail
 test-mail: guest-mail ## Save, restore, fail over and merge the mail guest
@@ -324,7 +328,7 @@ setup-compose: setup appliance-disk
 	testdata/compose/build $(TARGET_DIR)/compose-images
 
 .PHONY: test-compose
-test-compose: setup-compose ## Read projects, take an application through kills and updates, and move a Gitea (IDLE_SECONDS=600)
+test-compose: setup-compose ## Read projects, take an application through kills, updates and sick containers, and move a Gitea (IDLE_SECONDS=600)
 	$(if $(filter projects,$(SLICES)),$(SLOW) --test suite \
 		-E 'test(/^compose::(guest_application_starts|projects::)|_through_a_long_update$$/)')
 	$(if $(filter moving,$(SLICES)),$(SLOW) --test suite -E 'test(/^compose::moving::/)')
@@ -338,24 +342,22 @@ test-compose: setup-compose ## Read projects, take an application through kills 
 		dev/scripts/setup-packages dnsmasq-base:/usr/sbin/dnsmasq curl:curl git:git zstd:zstd; \
 		testdata/compose/gitea/build $(TARGET_DIR)/gitea-images; \
 		$(call CHECK_FAULTS,guest_with_gitea,compose::gitea))
+	$(if $(filter disk,$(SLICES)), \
+		SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode))
+	$(if $(filter faults,$(SLICES)),$(call CHECK_FAULTS,guest_with_faults,compose::faults))
 
-.PHONY: test-compose-disk
-test-compose-disk: setup-compose ## Run a Compose application in disk mode through a kill and updates (IDLE_SECONDS=600)
-	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode)
-
-# A slice is `async`, or a mode and one of its scenarios.
+# A slice is `async`, a mode and one of its scenarios, or `command`, which has a service without a VM.
 FAULTS_SLICE = $(subst -, ,$(if $(SLICE),$(SLICES),$(or $(DURABILITY),async)))
 FAULTS_MODE = $(firstword $(FAULTS_SLICE))
+FAULTS_TEST.async := guest_db
+FAULTS_TEST.sync := guest_db_in_sync_mode
+FAULTS_TEST.disk := guest_db_in_disk_mode
+FAULTS_TEST.command := list
 
 .PHONY: test-faults
-test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (DURABILITY=async, sync or disk)
-	dev/scripts/setup-packages postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
-	$(addprefix SUSTAIN_FAULTS_SCENARIOS=,$(word 2,$(FAULTS_SLICE))) \
-		$(call CHECK_FAULTS,guest_db$(if $(filter sync disk,$(FAULTS_MODE)),_in_$(FAULTS_MODE)_mode))
-
-.PHONY: test-faults-apps
-test-faults-apps: setup-compose ## Inject overload, sick and dead containers and a dead Docker under Redis
-	$(call CHECK_FAULTS,guest_with_faults,compose::faults)
+test-faults: $(if $(filter command,$(SLICE)),,guest-db) ## Inject faults under PostgreSQL and check what its clients wrote (DURABILITY=async, sync or disk)
+	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
+	$(addprefix SUSTAIN_FAULTS_SCENARIOS=,$(word 2,$(FAULTS_SLICE))) $(call CHECK_FAULTS,$(FAULTS_TEST.$(FAULTS_MODE)))
 
 .PHONY: test-sites
 test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks
@@ -397,37 +399,35 @@ FUZZ.2 = $(filter-out $(FUZZ.1),$(FUZZ_TARGETS))
 fuzz: ## Fuzz every parser (SECONDS_EACH=60, NAMES="pack manifest"; needs a C++ compiler)
 	dev/scripts/fuzz $(or $(SECONDS_EACH),60) $(TARGET_DIR) $(or $(NAMES),$(foreach slice,$(SLICES),$(FUZZ.$(slice))))
 
-.PHONY: test-install
-test-install: deb setup guest-cloud ## Check the package with lintian, and follow the README's quick start on three containers
+.PHONY: test-package
+test-package: $(call SLICE_TARGETS,test-package) ## Test the Debian packages
+
+.PHONY: test-package.install
+test-package.install: deb setup guest-cloud ## Check the package with lintian, and follow the README's quick start on three containers
 	dev/scripts/setup-packages lintian:lintian systemd-container:systemd-nspawn
 	lintian --fail-on error,warning $(TARGET_DIR)/deb/sustain_*.deb
 	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
 
-.PHONY: test-package
-test-package: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers
+.PHONY: test-package.features
+test-package.features: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers
 	dev/scripts/setup-packages systemd-container:systemd-nspawn
 	packaging/tests/features $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
 
-.PHONY: test-systemd
-test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike
+.PHONY: test-package.systemd
+test-package.systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike
 	dev/scripts/setup-packages curl:curl
 	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
 
-.PHONY: test-arm64
-test-arm64: setup deb-arm64 ## Emulate the arm64 package in a cluster of x86-64 nodes (SNAPCTL=FILE for those)
+.PHONY: test-package.arm64
+test-package.arm64: setup deb-arm64 ## Emulate the arm64 package in a cluster of x86-64 nodes (SNAPCTL=FILE for those)
 	dev/scripts/setup-packages curl:curl
 	$(if $(SNAPCTL),,$(BUILD))
 	packaging/tests/arm64 $(TARGET_DIR)/deb-arm64/sustain_*.deb $(or $(SNAPCTL),$(TARGET_DIR)/debug/snapctl) $(GUEST) \
 		$(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
-
-.PHONY: soak-faults
-soak-faults: ## Inject the faults of test-faults under a service without a VM
-	dev/scripts/setup-packages iproute2:ip nftables:nft
-	$(call CHECK_FAULTS,list)
 
 .PHONY: soak-node
 soak-node: ## Mix faults and commands on whole nodes over a fake VM (SEEDS=45, SEED=0)
@@ -440,25 +440,26 @@ soak-sync: setup ## Kill nodes at random moments under a synchronous service (KI
 	SUSTAIN_SYNC_KILLS=$(KILLS) SUSTAIN_SYNC_SEED=$(SEED) $(call CHECK_FAULTS,guest,synchronous::soak)
 
 .PHONY: soak-household
-soak-household: setup-disks ## Run four VMs on two PCs for five accelerated weeks, with reboots and an archive (DAYS=36)
+soak-household: $(call SLICE_TARGETS,soak-household) ## Live with a cluster in accelerated time
+
+.PHONY: soak-household.weeks
+soak-household.weeks: setup-disks ## Run four VMs on two PCs for five accelerated weeks, with reboots and an archive (DAYS=36)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(WITH_SEAWEEDFS) SUSTAIN_HOUSEHOLD_DAYS=$(DAYS) $(call CHECK_FAULTS,guest_household,household::soak)
 
-.PHONY: soak-trims
-soak-trims: setup ## Check in each mode that trimmed data leaves all stores within an hour, without gc
+.PHONY: soak-household.trims
+soak-household.trims: setup ## Check in each mode that trimmed data leaves all stores within an hour, without gc
 	$(SUITE) --ignored --nocapture --test-threads 3 household::soak::trims::
 
 .PHONY: soak-crash
-soak-crash: ## Crash the store at every disk call and with SIGKILL (SEEDS, CASES, KILLS)
-	SUSTAIN_CRASH_SEEDS=$(or $(SEEDS),4) SUSTAIN_CRASH_CASES=$(or $(CASES),2000) SUSTAIN_KILLS=$(or $(KILLS),200) \
+soak-crash: ## Crash the store at every disk call, and kill concurrent commands (SEEDS, CASES, KILLS, SOAK_SECONDS)
+	$(if $(filter-out concurrency,$(SLICES)), \
+		SUSTAIN_CRASH_SEEDS=$(or $(SEEDS),4) SUSTAIN_CRASH_CASES=$(or $(CASES),2000) SUSTAIN_KILLS=$(or $(KILLS),200) \
 		$(NEXTEST) --test it --test suite $(PARTITION) \
-		-E '(binary(it) & test(crash)) + (binary(suite) & test(/^kills::/))'
-
-.PHONY: soak-concurrency
-soak-concurrency: ## Kill store commands that run at once, and primaries under a client with marks (SOAK_SECONDS=120, KILLS=50)
-	SUSTAIN_CONCURRENCY_SECONDS=$(or $(SOAK_SECONDS),120) \
-		$(SUITE) concurrency::concurrent_commands --nocapture
-	SUSTAIN_MARKS_KILLS=$(or $(KILLS),50) $(SUITE) marks::writes_reported_durable --nocapture
+		-E '(binary(it) & test(crash)) + (binary(suite) & test(/^kills::/))')
+	$(if $(filter concurrency,$(SLICES)), \
+		SUSTAIN_CONCURRENCY_SECONDS=$(or $(SOAK_SECONDS),120) $(SUITE) concurrency::concurrent_commands --nocapture; \
+		SUSTAIN_MARKS_KILLS=$(or $(KILLS),50) $(SUITE) marks::writes_reported_durable --nocapture)
 
 .PHONY: soak-alarms
 soak-alarms: ## Fail on any false failover under packet loss and CPU load (MINUTES=60)
@@ -468,229 +469,13 @@ soak-alarms: ## Fail on any false failover under packet loss and CPU load (MINUT
 		soak_alarms::no_false_alarms_under_packet_loss_and_cpu_load $(WITHOUT_HARNESS)
 	$(SUITE) --ignored $(SHOWN) soak_alarms::guest_stays_on_its_primary $(WITHOUT_HARNESS)
 
-.PHONY: soak-instant
-soak-instant: setup ## Check over 100 restores that memory and disk are from the same instant
-	SUSTAIN_INSTANT_ROUNDS=100 $(TEST) --test qemu -- one_instant --nocapture
-
 .PHONY: soak-tracking
-soak-tracking: setup ## Compare 1,000 snapshots with all of memory, for each write tracker
-	SUSTAIN_SOAK_SNAPSHOTS=1000 $(TEST) --test qemu -- \
-		--include-ignored --test-threads 1 --nocapture $(SLICES:%=consistency::with_%)
+soak-tracking: setup ## Compare 1,000 snapshots with all of memory for each write tracker, and 100 with their disks
+	$(if $(filter-out instant,$(SLICES)),SUSTAIN_SOAK_SNAPSHOTS=1000 $(TEST) --test qemu -- --include-ignored \
+		--test-threads 1 --nocapture $(patsubst %,consistency::with_%,$(filter-out instant,$(SLICES))))
+	$(if $(filter instant,$(SLICES)),SUSTAIN_INSTANT_ROUNDS=100 $(TEST) --test qemu -- one_instant --nocapture)
 
-##@ Benchmarks (release profile; ACCEL=kvm demands KVM; scratch data goes to the target directory, which is on disk)
-
-# With ACCEL=kvm, every guest and its peer run under KVM, or the benchmark fails. Otherwise KVM is used if it works.
-$(if $(filter-out kvm,$(ACCEL)),$(error ACCEL can only be kvm))
-export SUSTAIN_ACCEL := $(ACCEL)
-
-# snapctl is built apart from the benchmarks, whose dependencies would enable the testing feature in it.
-
-.PHONY: bench-kvm
-bench-kvm: ## Test failovers under this host's KVM, and print what a client sees in each mode
-	@grep -qwE 'vmx|svm' /proc/cpuinfo && test -r /dev/kvm -a -w /dev/kvm || { \
-		echo "KVM is not usable: it needs virtualization enabled in the firmware, and access to /dev/kvm" >&2; exit 1; }
-	$(MAKE) --no-print-directory bench-modes ACCEL=kvm
-
-.PHONY: bench-modes
-bench-modes: setup ## Measure a client's writes, waits and losses through failovers in each mode (SNAPCTL=FILE)
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-		$(SUITE) --ignored --exact $(SHOWN) bench_modes::guest_fails_over_in_each_mode $(WITHOUT_HARNESS)
-
-.PHONY: bench-failover
-bench-failover: setup ## Measure failover, beside keepalived with a booting VM (root; SNAPCTL=FILE)
-	dev/scripts/setup-packages keepalived:keepalived
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-		$(SUITE) --ignored --exact $(SHOWN) bench_failover::guest_failover_times $(WITHOUT_HARNESS)
-
-.PHONY: bench-sync
-bench-sync: setup guest-bench ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench curl:curl
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-sync --example bench-pause
-	rm -rf $(TARGET_DIR)/bench-sync
-	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-sync --scratch $(TARGET_DIR)/bench-sync \
-		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db target/guest-bench \
-		$(if $(QUICK),--quick) $(PARTS)
-
-.PHONY: bench-network
-bench-network: setup guest-db ## Measure throughput and connection rate, beside plain QEMU (root; QUICK=1, SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip nftables:nft e2fsprogs:debugfs
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-network
-	rm -rf $(TARGET_DIR)/bench-network
-	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-network --scratch $(TARGET_DIR)/bench-network \
-		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
-		$(if $(QUICK),--quick)
-
-.PHONY: bench-lan
-bench-lan: setup ## Measure a guest on a LAN, beside the gateway and a bridged QEMU (root; SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip nftables:nft dnsmasq-base:/usr/sbin/dnsmasq
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-		$(SUITE) --ignored $(SHOWN) connections::lan::benchmark:: $(WITHOUT_HARNESS)
-
-.PHONY: bench-archive
-bench-archive: setup guest-db ## Measure uploads to SeaweedFS, beside restic (root; SNAPCTL=FILE)
-	dev/scripts/setup-packages restic:restic
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	$(WITH_SEAWEEDFS) SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-		SUSTAIN_BENCH_IMAGE=$(abspath $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db))/disk.raw \
-		$(SUITE) --ignored $(SHOWN) archive::benchmark:: $(WITHOUT_HARNESS)
-
-.PHONY: bench-pause
-bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-pause
-	$(TEST) --lib -- --ignored --nocapture measured_scan | grep -o 'scan of .*'
-	$(TARGET_DIR)/release/examples/bench-pause
-
-.PHONY: bench-native
-bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd, Ceph and PostgreSQL (root; SNAPCTL=FILE, PARTS, STEPS, ROUNDS, DATA_MIB, COMPRESSIBLE)
-	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq \
-		ceph-mon:ceph-mon ceph-osd:ceph-osd ceph-common:rbd
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST)
-
-.PHONY: bench-upload
-bench-upload: setup-compose ## Measure uploads into the appliance, on loopback and at 20 Mbit/s (root; SNAPCTL=FILE)
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	for test in on_loopback over_slow_links; do \
-		SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-			$(SUITE) --ignored $(SHOWN) compose::upload_rate::guest_receives_files_$$test $(WITHOUT_HARNESS); \
-	done
-
-.PHONY: bench-throttle
-bench-throttle: setup ## Measure synchronous replies at 20 Mbit/s beside memory writes at the host's speed (root; SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip nftables:nft
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-		$(SUITE) --ignored $(SHOWN) synchronous::native_speed:: $(WITHOUT_HARNESS)
-
-.PHONY: bench-tracking
-bench-tracking: setup ## Measure synchronous replies on kernels without write tracking (root; SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip curl:curl
-	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	PATH=$$PATH:/usr/sbin dev/scripts/bench-tracking $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST) \
-		$(TARGET_DIR)/bench-tracking
-
-.PHONY: bench-pause-mail
-bench-pause-mail: guest-mail ## Measure the mail guest's pauses at 800 messages a minute
-	command -v postal > /dev/null || { echo "postal is missing: apt-get install postal" >&2; exit 1; }
-	cargo build --release $(CARGO_FLAGS) -p sustain-vmdriver -p sustain-bench --bins --example bench-pause
-	$(TARGET_DIR)/release/examples/bench-pause --mail $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail) \
-		--scratch $(TARGET_DIR)/release --snapshots 30
-
-.PHONY: bench-restore
-bench-restore: setup ## Measure a restore up to the guest's first response
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-restore
-	$(TARGET_DIR)/release/examples/bench-restore
-
-.PHONY: bench-data
-bench-data: guest-mail ## Record the mail guest states that the store benchmarks use
-	command -v postal > /dev/null || { echo "postal is missing: apt-get install postal" >&2; exit 1; }
-	cargo build --release $(CARGO_FLAGS) -p sustain-vmdriver -p sustain-bench --bins --example bench-data
-	$(TARGET_DIR)/release/examples/bench-data --guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail) \
-		--to $(TARGET_DIR)/bench-data
-
-.PHONY: bench-store
-bench-store: ## Compare the store with restic, borg, rustic and casync (QUICK=1 for one round)
-	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build --release -p sustain-cli $(CARGO_FLAGS)
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-store
-	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
-	$(TARGET_DIR)/release/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/release/snapctl \
-		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" $(if $(QUICK),--quick)
-
-.PHONY: bench-encodings
-bench-encodings: ## Compare delta encodings
-	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build --release -p sustain-cli $(CARGO_FLAGS)
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-store
-	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
-	$(TARGET_DIR)/release/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/release/snapctl \
-		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" --only-encodings
-
-.PHONY: bench-scale
-bench-scale: setup guest-db ## Measure costs at large sizes, idle and under load (root; SECTIONS="sizes idle", QUICK=1)
-	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench \
-		restic:restic borgbackup:borg
-	cargo build --release -p sustain-cli $(CARGO_FLAGS)
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-scale --example bench-store
-	rm -rf $(TARGET_DIR)/bench-scale
-	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-scale --snapctl $(TARGET_DIR)/release/snapctl \
-		--scratch $(TARGET_DIR)/bench-scale --guest $(GUEST) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
-		$(if $(QUICK),--quick) $(SECTIONS)
-
-.PHONY: bench-million
-bench-million: ## Measure the memory and opening time of a store with a million chunks
-	SUSTAIN_STORE_INDEX_TEST_CHUNKS=1000000 $(TEST) --release --test it index_memory -- --nocapture
-
-.PHONY: bench-keeping
-bench-keeping: ## Measure the time until snapshots are durable on five nodes
-	mkdir -p $(TARGET_DIR)/bench-keeping
-	TMPDIR=$(abspath $(TARGET_DIR))/bench-keeping cargo test --release $(CARGO_FLAGS) -p sustain-gossip --lib -- \
-		--ignored --exact tests::replication::measured --nocapture | grep -E 'durable|^{'
-
-.PHONY: bench-fragments
-bench-fragments: ## Measure erasure coding, fragment storage and pack reconstruction
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-fragments
-	$(TARGET_DIR)/release/examples/bench-fragments $(TARGET_DIR)/release
-
-.PHONY: bench-gather
-bench-gather: ## Gather from five daemons, beside a QUIC stream, scp, rsync and sendme
-	cargo build --release -p sustain-cli $(CARGO_FLAGS)
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-gather
-	sendme=$$(dev/scripts/bench-gather-peers $(TARGET_DIR)/peers); \
-	$(TARGET_DIR)/release/examples/bench-gather --snapctl $(TARGET_DIR)/release/snapctl \
-		--scratch $(TARGET_DIR)/bench-gather --sendme "$$sendme" $(if $(NODES),--nodes $(NODES))
-
-.PHONY: bench-codes
-bench-codes: ## Compare erasure coding libraries
-	cargo run --release $(CARGO_FLAGS) --manifest-path dev/bench/codes/Cargo.toml --target-dir $(TARGET_DIR)/bench-codes
-
-##@ Experiments
-
-# The mail guest reaches the paper's load under emulation only with a thread for each CPU, which needs QEMU 10.
-EXPORT_EXPERIMENTS_PATH = if [[ $$(qemu-system-x86_64 --version) == *"version 7.2."* ]]; then \
-	other=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu 10); PATH=$${other%/*}:$$PATH; fi; \
-	export PATH=$$PATH:/usr/sbin
-
-.PHONY: build-experiments
-build-experiments: guest-mail
-	dev/scripts/setup-packages postal:postal zstd:zstd iproute2:ip nftables:nft \
-		fonts-dejavu-core:/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli --bin snapctl
-	cargo build $(CARGO_FLAGS) --manifest-path dev/experiments/Cargo.toml --target-dir $(EXPERIMENTS)
-
-.PHONY: experiments
-experiments: build-experiments ## Repeat the paper's experiments (root; hours for each of ROUNDS=2; resumes, unless ANEW=1)
-	dev/scripts/count-code $(EXPERIMENTS)/count-code
-	$(if $(ANEW),rm -rf $(EXPERIMENTS)/parts)
-	$(EXPORT_EXPERIMENTS_PATH); \
-	for rounds in $$(seq $(or $(ROUNDS),2)); do \
-		for program in uplink scale outage split merge snapshots; do \
-			$(EXPERIMENTS)/debug/$$program $(EXPERIMENTS_USE) --parts $(EXPERIMENTS)/parts --rounds $$rounds; \
-		done; \
-	done
-
-.PHONY: experiments-quick
-experiments-quick: build-experiments ## Check that the experiment programs work, without meaningful results (root)
-	cargo test $(CARGO_FLAGS) --lib --manifest-path dev/experiments/Cargo.toml --target-dir $(EXPERIMENTS)
-	$(EXPORT_EXPERIMENTS_PATH); \
-	quick="$(EXPERIMENTS_USE) --parts $(EXPERIMENTS)/quick/parts --out $(EXPERIMENTS)/quick --rounds 1 --anew"; \
-	$(EXPERIMENTS)/debug/uplink $$quick --megabits 100 --sizes 1; \
-	$(EXPERIMENTS)/debug/scale $$quick --nodes 5 --planned 9,25 --mib 8 --settle-seconds 3; \
-	$(EXPERIMENTS)/debug/outage $$quick --sizes 128; \
-	$(EXPERIMENTS)/debug/snapshots $$quick --intervals 2 --loads 800 --snapshots 3 --most-seconds 4; \
-	$(EXPERIMENTS)/debug/split $$quick --seconds 15; \
-	$(EXPERIMENTS)/debug/merge $$quick --sizes 1
-
-.PHONY: plots
-plots: ## Simulate placement and draw the plots in docs/simulation
-	cargo run --manifest-path dev/experiments/Cargo.toml --target-dir $(TARGET_DIR)/experiments \
-		--features placement --bin placement -- \
-		--out docs/simulation
+include dev/bench/bench.mk
 
 ##@ Guests and generated files
 

@@ -30,7 +30,7 @@ const MODELS_WITHOUT_AVX: [&str; 5] = ["x86-64-v2", "qemu64", "kvm64", "Nehalem"
 const APPLIANCE_BYTES: u64 = 280 << 20;
 
 /// What one health check sends to each standby. Both are the idle traffic that `make test-compose` and
-/// `make test-compose-disk` report, divided by the number of checks.
+/// `make test-compose SLICE=disk` report, divided by the number of checks.
 const SYNC_CHECK_BYTES: u64 = 530_000;
 const DISK_CHECK_BYTES: u64 = 34_000;
 

@@ -3,7 +3,7 @@
 //!
 //! Each test observes a binary and describes it as a set of lines. The files in `testdata/compat` hold the lines of
 //! each release, and this build must produce all of them. `make record-compat` writes those files from a release's
-//! own binary. `make test-api` checks the Rust API.
+//! own binary.
 
 mod appliance;
 mod archive;

@@ -19,7 +19,7 @@ use crate::support::{Bench, noise, patch, snapctl};
 
 const RAM_BYTES: usize = 2 << 20;
 
-/// The duration of the stress test. `make soak-concurrency` sets a longer one.
+/// The duration of the stress test. `make soak-crash SLICE=concurrency` sets a longer one.
 fn duration() -> Duration {
     let seconds = std::env::var("SUSTAIN_CONCURRENCY_SECONDS").ok().and_then(|text| text.parse().ok());
     Duration::from_secs(seconds.unwrap_or(5))

@@ -1,4 +1,5 @@
-//! What a guest could reach after an escape from QEMU. `make test-systemd` repeats this under the packaged unit.
+//! What a guest could reach after an escape from QEMU. `make test-package SLICE=systemd` repeats this under the
+//! packaged unit.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! A DNS name that follows the primary, served by a real BIND. `make test-dns` runs it.
+//! A DNS name that follows the primary, served by a real BIND. `make test-connections SLICE=dns` runs it.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -62,7 +62,7 @@ impl Bind {
 }
 
 #[test]
-#[ignore = "needs BIND; make test-dns runs it"]
+#[ignore = "needs BIND; make test-connections SLICE=dns runs it"]
 fn a_name_resolves_to_the_next_primary() {
     let bench = Bench::new();
     let bind = Bind::start(&bench);

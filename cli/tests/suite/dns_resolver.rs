@@ -1,4 +1,5 @@
-//! The nodes' zone as `dig` and Unbound see it, in namespaces without a route out. `make test-dns` runs it.
+//! The nodes' zone as `dig` and Unbound see it, in namespaces without a route out. `make test-connections SLICE=dns`
+//! runs it.
 //!
 //! The first node has a private address, and the next two have public ones. The resolver asks from a public address.
 //! It starts from a root server, which delegates the zone.
@@ -100,7 +101,7 @@ fn check_protocol(cluster: &Cluster) {
 }
 
 #[test]
-#[ignore = "needs root, dig and Unbound; make test-dns runs it"]
+#[ignore = "needs root, dig and Unbound; make test-connections SLICE=dns runs it"]
 fn a_recursive_resolver_accepts_the_zone_and_finds_the_service() {
     let bench = Bench::new();
     let mut cluster = start(&bench);

@@ -52,7 +52,7 @@ fn writes_on_both_sides_of_a_partition_are_reported_and_retained() {
 }
 
 #[test]
-#[ignore = "takes many minutes; make soak-faults runs it"]
+#[ignore = "takes many minutes; make test-faults SLICE=command runs it"]
 fn list_survives_the_nemesis() {
     run::check(&List, &Settings::from_environment());
 }

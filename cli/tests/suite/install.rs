@@ -1,6 +1,6 @@
 //! What a package and a developer's machine need: completions, manual pages, the unit's protocol, and `make setup`.
 //!
-//! `make test-install` and `make test-systemd` test the package itself.
+//! `make test-package SLICE=install` and `make test-package SLICE=systemd` test the package itself.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

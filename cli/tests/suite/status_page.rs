@@ -1,5 +1,5 @@
-//! The status page, health endpoints, metrics and notifications. `make test-page` also runs the tests that need
-//! Chromium or promtool.
+//! The status page, health endpoints, metrics and notifications. `make test-connections SLICE=page` also runs the tests
+//! that need Chromium or promtool.
 
 mod browser;
 mod endpoints;

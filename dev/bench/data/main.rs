@@ -6,7 +6,6 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
-#[path = "../pause/load.rs"]
 mod load;
 mod state;
 

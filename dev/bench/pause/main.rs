@@ -2,15 +2,12 @@
 //! built-in methods. Also measures the guest's slowdown between pauses.
 //!
 //! As in production, one snapshot per second goes to a store on disk. `make bench-pause` runs it; the last line is a
-//! JSON summary for a 512 MiB guest that writes 5,000 pages per second. `make bench-pause-mail` measures the mail
-//! guest instead, with its disk and under postal's load.
+//! JSON summary for a 512 MiB guest that writes 5,000 pages per second.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
 mod baselines;
 mod client;
-mod load;
-mod mail;
 mod options;
 mod slowdown;
 
@@ -240,9 +237,6 @@ fn run(options: Options, scratch: &Path) -> Outcome<()> {
     let store = StoreOptions { create: true, ..StoreOptions::default() };
     let store = Store::open(&scratch.join("store"), store)?;
     let mut bench = Bench { options, store };
-    if let Some(guest) = bench.options.mail.clone() {
-        return mail::measure(&mut bench, &guest, scratch);
-    }
     let heads = COLUMNS.map(|head| format!(" {head:>8}")).concat();
     println!("{:>5} {:>7}{heads}", "MiB", "pages/s");
     let mut last = None;

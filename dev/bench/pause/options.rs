@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use crate::Outcome;
 
 const USAGE: &str = "usage: bench-pause [--sizes MIB,…] [--loads PAGES,…] [--snapshots N] [--interval MS] \
-                     [--rival-rounds N] [--slowdown-turns N] [--compare yes] [--guest DIR] [--scratch DIR] \
-                     [--mail DIR [--rate N]]";
+                     [--rival-rounds N] [--slowdown-turns N] [--compare yes] [--guest DIR] [--scratch DIR]";
 
 /// The benchmark's parameters.
 pub(crate) struct Options {
@@ -28,10 +27,6 @@ pub(crate) struct Options {
     pub(crate) guest: PathBuf,
     /// The directory for the store and the baselines' files.
     pub(crate) scratch: PathBuf,
-    /// The directory of the mail guest. If set, only that guest is measured.
-    pub(crate) mail: Option<PathBuf>,
-    /// Mails sent per minute.
-    pub(crate) rate: u32,
 }
 
 impl Options {
@@ -47,9 +42,6 @@ impl Options {
             compare: false,
             guest: guest.into(),
             scratch: std::env::temp_dir(),
-            mail: None,
-            // The load of the paper's measurements.
-            rate: 800,
         };
         let list = |value: &str| value.split(',').map(str::parse).collect::<Result<Vec<u64>, _>>();
         while let Some(name) = arguments.next() {
@@ -64,8 +56,6 @@ impl Options {
                 "--compare" => options.compare = value == "yes",
                 "--guest" => options.guest = value.into(),
                 "--scratch" => options.scratch = value.into(),
-                "--mail" => options.mail = Some(value.into()),
-                "--rate" => options.rate = value.parse()?,
                 _ => return Err(USAGE.into()),
             }
         }

@@ -3,19 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use sustain_proto::wire::Lane;
-
 use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
 use crate::{ReplicationStatus, Tuning};
-
-/// The bytes that a node has sent on the bulk lane, over outbound and inbound connections.
-fn bulk_bytes_sent(node: &TestNode, others: &[TestNode]) -> u64 {
-    let layers = node.cluster.layers();
-    let dialled = others.iter().filter_map(|other| layers.net.links.live(other.id(), Lane::Bulk));
-    let served = others.iter().filter_map(|other| layers.net.inbound.live(other.id(), Lane::Bulk));
-    dialled.chain(served).map(|connection| connection.stats().udp_tx.bytes).sum()
-}
 
 /// The replicators' clocks are stopped, so no step depends on a timer and a busy machine causes no retries. The first
 /// snapshot arrives before any node has chosen its fragment index.
@@ -172,58 +162,4 @@ async fn a_primary_stores_and_serves_its_own_data_despite_its_storage_limit() {
     assert_eq!(nodes[1].restored(snapshot), bytes);
     assert_eq!(nodes[0].cluster.keeping().await.unwrap().short_bytes, 0);
     harness::stop(&nodes).await;
-}
-
-/// The cases of [`measured`]: the bytes that a snapshot changes, and the number of rounds.
-const MEASURED: [(&str, usize, usize); 3] =
-    [("base", 24 << 20, 1), ("small", 64 << 10, 15), ("large", 20 << 20, 5)];
-
-/// `make bench-keeping`: the time until a snapshot is durable, and the primary's upload for it. The last line of
-/// output is a JSON object of medians.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a benchmark; make bench-keeping runs it"]
-#[expect(clippy::print_stdout, reason = "the benchmark prints its results")]
-async fn measured() {
-    let mut results = Vec::new();
-    for (name, upload) in [("", None), ("limited_", Some(10_000_000))] {
-        let mut configs = harness::configs(5, &Tuning::default());
-        configs[0].1.share.upload_bytes_per_second = upload;
-        let nodes = harness::start_with(configs).await;
-        let first = durable_after(&nodes, "first", &harness::noise(0, 64 << 10)).await;
-        println!("{name}first: durable after {:.1} ms", first.0);
-        results.push(format!("\"{name}first_ms\":{:.1}", first.0));
-        let mut bytes = harness::noise(1, 24 << 20);
-        for (size, changed, rounds) in MEASURED {
-            let (mut times, mut ratios) = (Vec::new(), Vec::new());
-            for round in 0..rounds {
-                // Let the rate limiter refill equally each time, and let other transfers finish.
-                tokio::time::sleep(Duration::from_millis(if upload.is_some() { 2_500 } else { 250 })).await;
-                bytes[..changed].copy_from_slice(&harness::noise((changed + round) as u64, changed));
-                let (took_ms, ratio) = durable_after(&nodes, "mail", &bytes).await;
-                println!("{name}{size}: durable after {took_ms:.1} ms, sent {ratio:.2} of what is new");
-                times.push(took_ms);
-                ratios.push(ratio);
-            }
-            times.sort_by(f64::total_cmp);
-            ratios.sort_by(f64::total_cmp);
-            let (time, ratio) = (times[rounds / 2], ratios[rounds / 2]);
-            results.push(format!("\"{name}{size}_ms\":{time:.1},\"{name}{size}_sent\":{ratio:.2}"));
-        }
-        harness::stop(&nodes).await;
-    }
-    println!("{{{}}}", results.join(","));
-}
-
-/// Pushes a snapshot into the first node. Returns the milliseconds until it survives one loss, and the ratio of that
-/// node's upload to the new bytes once all nodes have them.
-async fn durable_after(nodes: &[TestNode], service: &str, bytes: &[u8]) -> (f64, f64) {
-    let before = bulk_bytes_sent(&nodes[0], &nodes[1..]);
-    let pushed = nodes[0].push(service, bytes);
-    let started = Instant::now();
-    nodes[0].retain(service, 1);
-    nodes[0].wait_level(pushed.snapshot, 1).await;
-    let took_ms = started.elapsed().as_secs_f64() * 1e3;
-    nodes[0].wait_level(pushed.snapshot, 3).await;
-    let sent = bulk_bytes_sent(&nodes[0], &nodes[1..]).saturating_sub(before);
-    (took_ms, sent as f64 / pushed.bytes_new as f64)
 }

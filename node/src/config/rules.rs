@@ -31,7 +31,7 @@ pub(super) struct Setting {
 /// The type that stores a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Section {
-    /// The key is in a released type that cannot gain fields, such as `ServiceConfig`.
+    /// The key is in a table that a stored definition cannot extend, such as `ServiceConfig`.
     Frozen,
     /// The key is in `ServiceOptions`.
     Options,

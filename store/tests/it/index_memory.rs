@@ -1,7 +1,7 @@
 //! Measures the memory per stored chunk in an open store, a snapshot reader and a new push.
 //!
 //! Each is measured in its own process, because freed memory would be reused. The default chunk count keeps the test
-//! fast; `make bench-million` uses a million.
+//! fast; `SUSTAIN_STORE_INDEX_TEST_CHUNKS` sets another.
 
 use std::fs;
 use std::io;

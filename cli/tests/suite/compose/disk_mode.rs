@@ -1,4 +1,4 @@
-//! A Compose application in disk mode, whose Redis syncs each write. `make test-compose-disk` runs it.
+//! A Compose application in disk mode, whose Redis syncs each write. `make test-compose SLICE=disk` runs it.
 
 use serde_json::json;
 
@@ -12,7 +12,7 @@ fn update(bed: &Bed, webdis_tag: u32, exit_code: i32) -> String {
 }
 
 #[test]
-#[ignore = "needs the appliance, its test images and root; make test-compose-disk runs it"]
+#[ignore = "needs the appliance, its test images and root; make test-compose SLICE=disk runs it"]
 fn guest_in_disk_mode_survives_the_nemesis() {
     let mut bed = Bed::new();
     bed.write_env(1, SITE);

@@ -86,7 +86,7 @@ const FAULTS: [Fault; 7] = [
 ];
 
 #[test]
-#[ignore = "needs the appliance, its test images and root; make test-faults-apps runs it"]
+#[ignore = "needs the appliance, its test images and root; make test-compose SLICE=faults runs it"]
 fn guest_with_faults_survives_the_nemesis() {
     let bed = Bed::new();
     bed.write_env(1, SITE);

@@ -1,5 +1,5 @@
 //! Caddy in a VM obtains certificates from Pebble through the shared ports 80 and 443. Everything runs in a network
-//! namespace that has only loopback, so no public authority is reachable. `make test-dns` runs it.
+//! namespace that has only loopback, so no public authority is reachable. `make test-connections SLICE=dns` runs it.
 
 use std::fs;
 use std::io::{self, Write};
@@ -111,7 +111,7 @@ fn fetch(bench: &Bench, entry: Ipv4Addr, name: &str) -> io::Result<String> {
 }
 
 #[test]
-#[ignore = "needs root, Caddy and Pebble, and boots a VM; make test-dns runs it"]
+#[ignore = "needs root, Caddy and Pebble, and boots a VM; make test-connections SLICE=dns runs it"]
 fn guest_obtains_certificates_through_shared_ports_and_keeps_them_in_a_failover() {
     let network = Network::unconnected(1).unwrap();
     network.run(0, &["ip", "link", "set", "lo", "up"]);

@@ -2,7 +2,6 @@
 
 #![expect(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 
-mod benchmark;
 mod health;
 
 use std::fs;
@@ -191,7 +190,7 @@ fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
 }
 
 #[test]
-#[ignore = "needs dnsmasq and root; make test-lan runs it"]
+#[ignore = "needs dnsmasq and root; make test-connections SLICE=lan runs it"]
 fn guest_without_its_cable_is_down_until_it_moves_to_a_node_that_has_one() {
     in_namespaces(|| {
         let mut service =
@@ -231,7 +230,7 @@ fn guest_without_its_cable_is_down_until_it_moves_to_a_node_that_has_one() {
 }
 
 #[test]
-#[ignore = "needs the database guest, dnsmasq and root; make test-lan runs it"]
+#[ignore = "needs the database guest, dnsmasq and root; make test-connections SLICE=lan runs it"]
 fn guest_on_the_lan_keeps_real_sessions_through_the_loss_of_each_node() {
     in_namespaces(|| {
         let bench = Bench::new();

@@ -96,7 +96,7 @@ fn the_page_reports_a_failure_without_its_paths_or_output() {
 }
 
 #[test]
-#[ignore = "needs promtool; make test-page runs it"]
+#[ignore = "needs promtool; make test-connections SLICE=page runs it"]
 fn promtool_accepts_the_metrics_and_the_alert_rules() {
     let promtool = |arguments: &[&str], input: &str| {
         let mut command = Command::new("promtool");

@@ -12,7 +12,7 @@ use crate::marks::{enable_http, http_of};
 use crate::support::Bench;
 
 #[test]
-#[ignore = "needs Chromium; make test-page runs it"]
+#[ignore = "needs Chromium; make test-connections SLICE=page runs it"]
 fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
     let (bench, browser) = (Bench::new(), Browser::start());
     let programs = example(&bench);
@@ -77,7 +77,7 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
 }
 
 #[test]
-#[ignore = "needs Chromium; make test-page runs it"]
+#[ignore = "needs Chromium; make test-connections SLICE=page runs it"]
 fn hostile_names_stay_text_and_a_minority_does_not_claim_safety() {
     let (bench, browser) = (Bench::new(), Browser::start());
     let (markup, long) = (r#"<img src=x onerror=alert(1)>"'&lt;</svg><script>b()</script>"#, "W".repeat(63));
@@ -109,7 +109,7 @@ fn hostile_names_stay_text_and_a_minority_does_not_claim_safety() {
 }
 
 #[test]
-#[ignore = "needs Chromium; make test-page runs it"]
+#[ignore = "needs Chromium; make test-connections SLICE=page runs it"]
 fn services_appear_and_disappear_while_the_page_is_open() {
     let (bench, browser) = (Bench::new(), Browser::start());
     let (programs, mut cluster) = (example(&bench), Cluster::planned(2, &[]));
@@ -145,7 +145,7 @@ fn services_appear_and_disappear_while_the_page_is_open() {
 }
 
 #[test]
-#[ignore = "needs Chromium; make test-page runs it"]
+#[ignore = "needs Chromium; make test-connections SLICE=page runs it"]
 fn a_conflict_is_drawn_as_a_branch() {
     let (bench, browser) = (Bench::new(), Browser::start());
     let mut cluster = planned(3, &example(&bench), &[]);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 use sustain_proto::Manifest;
+use sustain_proto::wire::WIRE_VERSION;
 use sustain_testkit::http;
 use sustain_testkit::releases::Release;
 
@@ -105,8 +106,7 @@ fn increment(
 
 /// Whether the release under test has everything that `snapctl upgrade` enables in this build.
 fn has_newest_formats() -> bool {
-    let release = Release::selected();
-    release.log == LOG_FORMAT && release.cuts >= 1
+    Release::selected().wire == u32::from(WIRE_VERSION)
 }
 
 /// A cluster whose nodes are replaced while a client writes.

@@ -41,7 +41,7 @@ fn update_with_download(service: &Service) {
 }
 
 #[test]
-#[ignore = "needs dnsmasq and root; make test-lan runs it"]
+#[ignore = "needs dnsmasq and root; make test-connections SLICE=lan runs it"]
 fn guest_on_the_lan_is_probed_and_updated_and_not_idle_with_clients() {
     in_namespaces(|| {
         let (service, _dhcp) = start(PROGRAM, [Some("eth0"); NODES]);

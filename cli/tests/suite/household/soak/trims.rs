@@ -36,19 +36,19 @@ fn frees_trimmed_data_within_an_hour(mode: &str) {
 }
 
 #[test]
-#[ignore = "waits for up to an hour; make soak-trims runs it"]
+#[ignore = "waits for up to an hour; make soak-household SLICE=trims runs it"]
 fn guest_in_sync_mode() {
     frees_trimmed_data_within_an_hour("sync");
 }
 
 #[test]
-#[ignore = "waits for up to an hour; make soak-trims runs it"]
+#[ignore = "waits for up to an hour; make soak-household SLICE=trims runs it"]
 fn guest_in_disk_mode() {
     frees_trimmed_data_within_an_hour("disk");
 }
 
 #[test]
-#[ignore = "waits for up to an hour; make soak-trims runs it"]
+#[ignore = "waits for up to an hour; make soak-household SLICE=trims runs it"]
 fn guest_in_async_mode() {
     frees_trimmed_data_within_an_hour("async");
 }
