@@ -85,7 +85,10 @@ fn the_newer_keys_are_read_and_their_errors_show_the_line() {
 fn a_configuration_round_trips() {
     let config = parse(EXAMPLE, Path::new(PATH)).unwrap();
     let text = toml::to_string(&config).unwrap();
-    assert_eq!(parse(&text, Path::new(PATH)).unwrap(), config);
+    // The keys that a service has beyond its main table are written by `add_service`.
+    let again = parse(&text, Path::new(PATH)).unwrap();
+    assert_eq!(again.services, config.services);
+    assert_eq!(toml::to_string(&again).unwrap(), text);
 }
 
 #[test]

@@ -161,8 +161,8 @@ impl Router {
         self.settings = settings;
     }
 
-    /// Tells the router that its guest boots from a disk which may have the effects of any unanswered request. Its entry
-    /// nodes then repeat none of those.
+    /// Tells the router that its guest boots from a disk which may have the effects of any unanswered request. Its
+    /// entry nodes then repeat none of those.
     pub const fn forbid_replay(&mut self) {
         self.origin = Some(crate::message::ORIGIN_DISK_ONLY);
     }

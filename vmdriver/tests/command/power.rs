@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use sustain_vmdriver::{MachineSpec, Power, RestoreMode, SnapshotScope, Vm, VmDriver, VmState};
+use sustain_vmdriver::{Power, RestoreMode, SnapshotScope, Vm, VmDriver, VmState};
 
 use crate::support::{Fixture, Regions, ask, is_running, spec};
 

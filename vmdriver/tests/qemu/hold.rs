@@ -6,9 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use sustain_vmdriver::{
-    MachineSpec, OutputHold, QemuDriver, RestoreMode, SharedHold, SnapshotScope, Vm, VmDriver,
-};
+use sustain_vmdriver::{OutputHold, QemuDriver, RestoreMode, SharedHold, SnapshotScope, Vm, VmDriver};
 
 use crate::agent::run;
 use crate::clock_client::wait_for;

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rand::{RngCore, SeedableRng, rngs::StdRng};
-use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, MachineSpec, RestoreMode, VmDriver};
+use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, RestoreMode, VmDriver};
 
 use crate::agent::{run, wait_for_wake};
 use crate::disk::driver;

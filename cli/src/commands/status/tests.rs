@@ -32,7 +32,8 @@ fn released() -> Value {
     });
     json!({
         "cluster": "home", "name": "attic", "id": id(1), "address": "192.0.2.1:7411", "version": "0", "pid": 1,
-        "peers": [peer], "services": [service], "keeping": ReplicationStatus { margin: 1, ..ReplicationStatus::default() },
+        "peers": [peer], "services": [service],
+        "keeping": ReplicationStatus { margin: 1, ..ReplicationStatus::default() },
     })
 }
 
