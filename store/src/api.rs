@@ -828,7 +828,7 @@ impl Store {
     /// The free space that a node keeps for deletions, a rebase and its own records. The call does not use the disk.
     #[must_use]
     pub fn reserve_bytes(&self) -> u64 {
-        space::reserve_bytes(&self.parts.catalog)
+        space::reserve_bytes(&self.parts.catalog.cached_state())
     }
 
     /// Reads a pack and quarantines it if its file is missing or damaged. Snapshots that need it are then incomplete

@@ -37,8 +37,8 @@ pub(super) fn retained_bytes(catalog: &Catalog, state: &State, promoted: &Snapsh
 }
 
 /// The free space that a node keeps for deletions, a rebase and its own records.
-pub(crate) fn reserve_bytes(catalog: &Catalog) -> u64 {
-    (catalog.cached_state().packs.totals().1 / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
+pub(crate) fn reserve_bytes(state: &State) -> u64 {
+    (state.packs.totals().1 / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
 }
 
 const fn is_short(base_bytes: u64, free_bytes: u64) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{CapabilitySet, KeyId, SnapshotId, needed_keys};
-use sustain_store::{NoProgress, RebaseOptions, RebaseReport, Secret, Store};
+use sustain_store::{NoProgress, RESERVE_BYTES_MIN, RebaseOptions, RebaseReport, Secret, Store};
 
 use crate::common::*;
 use crate::replication::{open, replicate};
@@ -212,4 +212,22 @@ fn a_collection_after_a_deletion_fits_while_a_key_changes() {
         pair.step();
         assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
     }
+}
+
+/// Regression test: the standbys could not fetch the copy, and therefore never dropped their obsolete snapshots.
+#[test]
+fn a_retained_snapshot_keeps_its_key_while_a_replica_has_no_room_for_its_copy() {
+    let mut pair = Pair::new(CapabilitySet::all());
+    pair.disk.bytes.store(400 * MIB, SeqCst);
+    pair.use_keys(1..=2);
+    pair.data[PART_BYTES..].fill(0);
+    let written_bytes = |replica_free_bytes| {
+        let options = RebaseOptions { replica_free_bytes, ..RebaseOptions::default() };
+        let mut prepared = pair.primary.prepare_rebase_with(&service("mail"), options, &NoProgress).unwrap();
+        prepared.stage(&NoProgress).unwrap().iter().map(|file| file.bytes).sum::<u64>()
+    };
+    pair.push();
+    let copy_bytes = (PARTS * PART_BYTES) as u64;
+    assert!(written_bytes(None) > copy_bytes / 2);
+    assert!(written_bytes(Some(RESERVE_BYTES_MIN + copy_bytes / 2)) < copy_bytes / 2);
 }

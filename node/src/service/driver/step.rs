@@ -118,7 +118,7 @@ impl Driver {
         self.vm.signals().set_durable_seq(awaited_durable_seq(&self.cx, &self.machine));
         let reachable = self.cx.notes.iter().filter(|(peer, _)| self.machine.reaches(peer));
         let free_bytes = reachable.filter_map(|(_, notes)| Some(notes.space?.free_bytes));
-        self.vm.signals().set_replica_free_bytes(free_bytes.min());
+        self.vm.signals().set_replica_free_bytes(free_bytes.collect());
     }
 
     fn carry_out(&mut self, effect: Effect) {

@@ -19,7 +19,7 @@ pub(crate) struct Signals {
     has_operator: AtomicBool,
     unsynced_seq: Mutex<Option<u64>>,
     durable_seq: Mutex<Option<u64>>,
-    replica_free_bytes: Mutex<Option<u64>>,
+    replica_free_bytes: Mutex<Vec<u64>>,
     pub(crate) log: Arc<SharedLog>,
 }
 
@@ -97,13 +97,13 @@ impl Signals {
         *self.durable_seq.lock() = seq;
     }
 
-    pub(crate) fn set_replica_free_bytes(&self, bytes: Option<u64>) {
+    pub(crate) fn set_replica_free_bytes(&self, bytes: Vec<u64>) {
         *self.replica_free_bytes.lock() = bytes;
     }
 
-    /// The free space of the fullest reachable standby.
-    pub(crate) fn replica_free_bytes(&self) -> Option<u64> {
-        *self.replica_free_bytes.lock()
+    /// The free space of each reachable standby.
+    pub(crate) fn replica_free_bytes(&self) -> Vec<u64> {
+        self.replica_free_bytes.lock().clone()
     }
 
     /// Whether enough peers can store snapshots for new ones to become durable.

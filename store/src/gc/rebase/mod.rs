@@ -17,7 +17,7 @@ use super::key_steps::{Reencryption, changes_key};
 use super::named_pins::NamedPins;
 use super::policy::RebasePolicy;
 use super::retention::Retention;
-use super::space::adapted;
+use super::space::{adapted, reserve_bytes};
 use super::sparing::staying;
 use crate::error::{Fault, ReadError};
 use crate::limits;
@@ -40,8 +40,7 @@ use crate::sys::progress::{NoProgress, Progress};
 use crate::v1::Capabilities;
 use crate::write::fold::Fold;
 use error::RebaseError;
-use report::report;
-use report::{RebaseReport, renamed};
+use report::{RebaseReport, renamed, report};
 
 /// Options for a rebase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,7 +58,7 @@ pub struct RebaseOptions {
     /// Whether other nodes replicate this store. They prune only entire generations, so dropping any snapshot starts
     /// a new one.
     pub is_followed: bool,
-    /// The free space of the fullest of those nodes, which needs the rebase's copies before it can free anything.
+    /// The free space of one of those nodes, which needs the rebase's copies before it can free anything.
     pub replica_free_bytes: Option<u64>,
 }
 
@@ -302,7 +301,9 @@ impl PreparedRebase {
         let chunks = chunks.min(self.copied_bytes_max() / CHUNK_BYTES as u64);
         // While a key change is paused, the base keeps the old packs anyway.
         let key = if reencryption == Reencryption::Paused { None } else { Some(key) };
-        let room_bytes = reencryption.room_for_older(self.catalog.free_bytes());
+        let replica_bytes = self.options.replica_free_bytes.unwrap_or(u64::MAX);
+        let fetchable_bytes = replica_bytes.saturating_sub(reserve_bytes(state));
+        let room_bytes = reencryption.room_for_older(self.catalog.free_bytes().min(fetchable_bytes));
         let rekeyed_chunks = Some(room_bytes / CHUNK_BYTES as u64);
         self.sparing.generations = staying(state, (promoted, key), &older, chunks, rekeyed_chunks);
         Ok(())

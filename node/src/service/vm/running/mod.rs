@@ -754,9 +754,10 @@ impl Running {
         let SnapshotSettings { policy, retention, .. } = self.settings;
         // It runs at background priority beside the VM.
         let pace = Pace::Behind;
-        // A standby that stays full must not keep this node's own rebases from compacting.
+        // One standby that stays full must not keep this node's own rebases from compacting.
+        let free_bytes = self.settings.signals.replica_free_bytes().into_iter();
         let replica_free_bytes =
-            if occasion == Occasion::Collection { self.settings.signals.replica_free_bytes() } else { None };
+            if occasion == Occasion::Collection { free_bytes.min() } else { free_bytes.max() };
         RebaseOptions {
             promote,
             retention,
