@@ -546,8 +546,13 @@ impl Worker {
         let next = NextSeq(self.next.clone());
         let (cluster, runtime) = (self.settings.cluster.clone(), self.settings.runtime.clone());
         let repairer = Repairer { store: store.clone(), cluster: cluster.clone(), runtime: runtime.clone() };
-        let stager =
-            ClusterStager { service: service.clone(), cluster, runtime, log: self.signals.log.clone() };
+        let stager = ClusterStager {
+            service: service.clone(),
+            cluster,
+            store: store.clone(),
+            runtime,
+            log: self.signals.log.clone(),
+        };
         let settings = SnapshotSettings {
             service,
             store,

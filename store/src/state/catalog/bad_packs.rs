@@ -41,6 +41,8 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
         return Ok(is_lacking(&catalog.cached_state()));
     };
     quarantine::add(&catalog.pack_store, &id, &reason)?;
+    // A rebase that has staged the pack must see that it is gone.
+    catalog.shown.lock().remove(&id);
     let known = catalog.cached_state().packs.bytes(&id);
     if let Some(bytes) = known {
         let mut changes = Changes::default();

@@ -122,3 +122,37 @@ fn guest_gets_its_lost_chunk_back_from_the_standby_that_returns() {
         library.compare(blocks(0..48), &(0..0));
     });
 }
+
+/// Regression test: the rebase waited for ever until the standby had the pack, and so did `gc` and the key change.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_completes_a_key_change_whose_new_pack_rots_before_the_commit() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[420; 2], "disk");
+        library.write_and_evict(0..24);
+        library.collect();
+        // The rebase promotes this delta, which is durable.
+        library.write_mib(24..28);
+        library.run(&["pin", &format!("{SERVICE}@latest"), "--name", "delta"]);
+        library.run(&["unpin", "delta"]);
+        library.counter.until("a durable delta", || {
+            let log = library.run(&["log", SERVICE]);
+            log.as_array()?.iter().all(|snapshot| snapshot["durable"] == true).then_some(())
+        });
+        library.counter.kill(1);
+        let earlier = library.large_packs(0);
+        library.run(&["key", "change", SERVICE]);
+        let staged = || {
+            // A rebase begins after a snapshot, which an idle service does not take.
+            library.counter.read("/peek");
+            library.large_packs(0).into_iter().find(|pack| !earlier.contains(pack))
+        };
+        flip(&library.counter.until("a staged pack", staged)).unwrap();
+        library.restart(1);
+        library.wait_until_pcs_are_safe();
+        library.collect();
+        library.forget_old_key();
+        library.fail_over();
+        library.compare(blocks(0..28), &(0..0));
+    });
+}

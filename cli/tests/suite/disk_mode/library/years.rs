@@ -200,7 +200,7 @@ impl Household {
             self.library.run(&["key", "change", SERVICE]);
         }
         if self.verifies && chore == Chore::ChangeKey {
-            // The key changes when all PCs have it. Its rebase must keep the snapshots that have the evicted data.
+            // The rebase for the new key waits for the standby. It must keep the snapshots with the evicted data.
             if self.library.counter.nodes[standby].is_none() {
                 self.library.restart(standby);
             }

@@ -51,6 +51,7 @@ pub(super) fn sealing_key(store: &Store, service: &ServiceName) -> Option<KeyId>
 
 /// Stages the rebase's files until little is left that the peers lack.
 fn stage(
+    store: &Store,
     prepared: &mut PreparedRebase,
     staging: &Staging,
     hurry: &CancellationToken,
@@ -60,9 +61,13 @@ fn stage(
     for _ in 0..limits::REBASE_ROUNDS_MAX {
         let files = prepared.stage(cancel)?;
         let new_bytes: u64 = files.iter().filter(|file| sent.insert(file.id)).map(|file| file.bytes).sum();
-        if new_bytes <= limits::REBASE_UNSTAGED_BYTES_MAX || !staging.stager.stage(staging.term, files, hurry)
-        {
+        if new_bytes <= limits::REBASE_UNSTAGED_BYTES_MAX {
             break;
+        }
+        if !staging.stager.stage(staging.term, files.clone(), hurry) {
+            // A file that was found damaged is written again by the next rebase.
+            let is_whole = files.iter().all(|file| store.has_pack(&file.id));
+            return if is_whole { Ok(()) } else { Err(RebaseError::Cancelled) };
         }
     }
     Ok(())
@@ -93,7 +98,7 @@ impl BackgroundRebase {
                 }
             }
             if let Some((staging, hurry)) = ahead {
-                stage(&mut prepared, &staging, &hurry, &cancel)?;
+                stage(&store, &mut prepared, &staging, &hurry, &cancel)?;
             }
             // The commit holds up snapshots for as long as it takes to rewrite the rest.
             for _ in 0..limits::REBASE_ROUNDS_MAX {

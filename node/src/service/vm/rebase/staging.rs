@@ -2,14 +2,19 @@
 //! them, and would otherwise not be durable until they had crossed the uplink.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sustain_gossip::Cluster;
 use sustain_proto::{PackRef, ServiceName, Term};
+use sustain_store::Store;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
 use crate::service::output::SharedLog;
+
+/// The time between two looks for damage to the staged files.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Where files are staged. Tests substitute their own.
 pub(crate) trait Stager: Send + Sync {
@@ -22,14 +27,29 @@ pub(crate) trait Stager: Send + Sync {
 pub(in crate::service::vm) struct ClusterStager {
     pub(in crate::service::vm) service: ServiceName,
     pub(in crate::service::vm) cluster: Cluster,
+    pub(in crate::service::vm) store: Store,
     pub(in crate::service::vm) runtime: Handle,
     pub(in crate::service::vm) log: Arc<SharedLog>,
+}
+
+impl ClusterStager {
+    /// Waits until one of the files is found damaged, after which no peer can get it.
+    async fn lose_any(&self, files: &[PackRef]) {
+        while files.iter().all(|file| self.store.has_pack(&file.id)) {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
 }
 
 impl Stager for ClusterStager {
     fn stage(&self, term: Term, files: Vec<PackRef>, hurry: &CancellationToken) -> bool {
         self.runtime.block_on(async {
-            let staged = hurry.run_until_cancelled(self.cluster.stage(self.service.clone(), term, files));
+            let staged = hurry.run_until_cancelled(async {
+                tokio::select! {
+                    is_staged = self.cluster.stage(self.service.clone(), term, files.clone()) => is_staged,
+                    () = self.lose_any(&files) => false,
+                }
+            });
             // The clients of a synchronous service would wait for whatever is left, however long that takes.
             if self.log.durability().has_log() {
                 return staged.await == Some(true);
