@@ -48,6 +48,7 @@ impl Http {
             TokioIo::new(Socket::new(stream.into_inner(), rate_bytes, sent_bytes))
         };
         let paced = BoxCloneSyncService::new(tcp.map_response(pace).map_err(BoxError::from));
+        #[expect(deprecated, reason = "packs are encrypted already, and need no post-quantum key exchange")]
         let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let tls = tls.with_safe_default_protocol_versions().map_err(io::Error::other)?;
         let tls = if endpoint.starts_with("https:") {

@@ -106,7 +106,7 @@ const HASH_CONTEXT: &str = "sustain 2026 log entries";
 pub(crate) fn hash_of(value: &impl Serialize, bytes: &[u8]) -> Hash {
     let mut hasher = blake3::Hasher::new_derive_key(HASH_CONTEXT);
     // These types always encode.
-    hasher.update(&postcard::to_allocvec(value).unwrap_or_default());
+    hasher.update(&postcard::to_vec(value).unwrap_or_default());
     hasher.update(bytes).finalize().into()
 }
 
@@ -121,7 +121,7 @@ impl PartHasher {
     const STEP_BYTES: usize = 64 << 10;
 
     pub(crate) fn new(value: &impl Serialize) -> Self {
-        let pending = postcard::to_allocvec(value).unwrap_or_default();
+        let pending = postcard::to_vec(value).unwrap_or_default();
         Self { hasher: blake3::Hasher::new_derive_key(HASH_CONTEXT), pending }
     }
 

@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn decodes_as_plain_list_up_to_limit() {
         for length in 0..=3 {
-            let bytes = postcard::to_allocvec(&Any(vec![7; length])).unwrap();
+            let bytes = postcard::to_vec(&Any(vec![7; length])).unwrap();
             let list: Three = postcard::from_bytes(&bytes).unwrap();
             assert_eq!(list.0.len(), length);
         }
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn rejects_excess_count_before_decoding_elements() {
-        let bytes = postcard::to_allocvec(&Any(vec![7; 4])).unwrap();
+        let bytes = postcard::to_vec(&Any(vec![7; 4])).unwrap();
         DECODED.set(0);
         postcard::from_bytes::<Three>(&bytes).unwrap_err();
         assert_eq!(DECODED.get(), 0);

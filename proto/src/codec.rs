@@ -1,5 +1,8 @@
 //! The envelope of everything stored or sent: a magic number, a version, then a postcard body.
 
+use std::convert::Infallible;
+
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -70,7 +73,15 @@ pub enum CodecError {
         /// The format's name.
         format: &'static str,
         /// The decoder's error.
-        source: postcard::Error,
+        source: DeserializerError<UnexpectedEnd, Infallible>,
+    },
+    /// The value has no encoding.
+    #[error("{format} cannot be encoded")]
+    Value {
+        /// The format's name.
+        format: &'static str,
+        /// The encoder's error.
+        source: SerializerError<Infallible, Infallible>,
     },
     /// Bytes are left over after the body.
     #[error("{format} has {bytes} trailing bytes")]
@@ -90,8 +101,8 @@ pub fn encode<T: Serialize>(format: Format, value: &T) -> Result<Vec<u8>, CodecE
     let mut bytes = Vec::with_capacity(256);
     bytes.extend_from_slice(&format.magic);
     bytes.extend_from_slice(&format.version.to_le_bytes());
-    let bytes = postcard::to_extend(value, bytes)
-        .map_err(|source| CodecError::Body { format: format.name, source })?;
+    postcard::to_extend(value, &mut bytes)
+        .map_err(|source| CodecError::Value { format: format.name, source })?;
     check_size(format, bytes.len())?;
     Ok(bytes)
 }

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sustain_archive::{
     ArchiveError, Archived, Bucket, Histories, Keep, Lead, Members, Now, Options, Policies, Prune, Record,
     Schedule, Series, SeriesName, Standing, Survey, Upload, Verified, read_histories, verify,

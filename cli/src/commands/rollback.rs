@@ -1,7 +1,7 @@
 //! `snapctl rollback`: returns a service to an earlier snapshot.
 
 use clap::Args;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{ChooseCall, Chosen, Outcome, RollbackCall};
 use sustain_node::operations::Failure;
@@ -66,7 +66,7 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
     let client = selection.client()?;
     let chosen =
         client.post(routes::CHOOSE_ROLLBACK, &ChooseCall::new(service.clone(), to.to_owned(), time_ms))?;
-    let snapshot = describe(&chosen, &Zoned::now());
+    let snapshot = describe(&chosen, &ZonedDateTime::now());
     let mut call = RollbackCall::new(service.clone(), chosen.position);
     (call.force, call.cold_boot) = (force, cold_boot);
     if dry_run {
@@ -122,11 +122,11 @@ pub(crate) fn exit_code(outcome: &Outcome, output: &Output) -> u8 {
     code
 }
 
-fn describe(chosen: &Chosen, now: &Zoned) -> String {
+fn describe(chosen: &Chosen, now: &ZonedDateTime) -> String {
     // The time is rounded up, so that it does not name the snapshot before.
     let time =
         i64::try_from(chosen.time_ms.div_ceil(1_000)).ok().and_then(|it| Timestamp::from_second(it).ok());
-    let time = time.unwrap_or_default().to_zoned(now.time_zone().clone());
+    let time = time.unwrap_or_default().to_zoned_datetime(now.time_zone().clone());
     let age_ms = now.timestamp().as_millisecond().unsigned_abs().saturating_sub(chosen.time_ms);
     let (seq, id, time) =
         (chosen.position.seq, chosen.snapshot.short(), time.strftime("%Y-%m-%d %H:%M:%S %Z"));

@@ -2,7 +2,7 @@
 
 pub(crate) mod time;
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use sustain_node::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_proto::human::quoted;
@@ -25,7 +25,7 @@ pub(crate) fn absolute(selection: &Selection, name: &str) -> Result<String, Fail
 
 /// Returns the time that the text stands for, if any, in milliseconds since 1970.
 pub(crate) fn time_ms(selection: &Selection, when: &str) -> Result<Option<u64>, Failure> {
-    let parsed = time::parse(when, &Zoned::now());
+    let parsed = time::parse(when, &ZonedDateTime::now());
     // A date is also a valid name for a pin, which takes precedence.
     if parsed == Ok(None) || is_pin(selection, when) {
         return Ok(None);

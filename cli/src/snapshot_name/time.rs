@@ -5,14 +5,14 @@ use std::error::Error;
 use jiff::civil::{DateTime, Time};
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use sustain_node::config::Duration;
 use sustain_proto::human::quoted;
 
 /// Returns the time in milliseconds since 1970, or none if the text is meant as a pin, an id or a selector.
 ///
 /// A time without an offset is in the zone of `now`, and a time of day alone is the most recent such time.
-pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Option<u64>, String> {
+pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<Option<u64>, String> {
     let invalid = |why: &dyn std::fmt::Display| format!("{} is not a valid time: {why}", quoted(text));
     let lower = text.to_ascii_lowercase();
     let now_ms = now.timestamp().as_millisecond();
@@ -39,9 +39,9 @@ fn is_date(text: &str) -> bool {
             .all(|(at, byte)| if matches!(at, 4 | 7) { byte == b'-' } else { byte.is_ascii_digit() })
 }
 
-fn absolute(text: &str, now: &Zoned) -> Result<Timestamp, Box<dyn Error>> {
+fn absolute(text: &str, now: &ZonedDateTime) -> Result<Timestamp, Box<dyn Error>> {
     if text.ends_with(']') {
-        return Ok(text.parse::<Zoned>()?.timestamp());
+        return Ok(text.parse::<ZonedDateTime>()?.timestamp());
     }
     if let Ok(timestamp) = text.parse() {
         return Ok(timestamp);
@@ -98,9 +98,9 @@ mod tests {
     use super::*;
 
     /// 12:00 local time.
-    fn now() -> Zoned {
+    fn now() -> ZonedDateTime {
         let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        "2027-03-02T11:00:00Z".parse::<Timestamp>().unwrap().to_zoned(zone)
+        "2027-03-02T11:00:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(zone)
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
 
 use crate::support::noise;

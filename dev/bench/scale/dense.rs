@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use sustain_proto::is_zero;
 use sustain_proto::limits::CHUNK_BYTES;

@@ -1,7 +1,7 @@
 //! A seeded mutator that works without a fuzzer: bit flips, boundary values, truncation and splicing.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Boundary values that often break parsers.
 const BOUNDARY_VALUES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0x7fff_ffff, u64::MAX];

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Site N has the Nth block of this size in 198.51.100.0/24 and in 203.0.113.0/24, and 2001:db8:N::/48.
 pub(crate) const SITE_ADDRESSES: u8 = 16;

@@ -2,7 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// Incompressible bytes that depend only on the seed.
 pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {

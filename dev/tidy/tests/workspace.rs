@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
 use sustain_tidy::{
-    Finding, Source, check_arrows, check_header, check_layers, check_length, check_let_chains, check_links,
-    check_logic, check_skips, check_unsafety, check_words, is_logic, read_sources, root,
+    Finding, Source, check_arrows, check_header, check_layers, check_length, check_links, check_logic,
+    check_skips, check_unsafety, check_words, is_logic, read_sources, root,
 };
 
 /// Runs a check over every file and reports all findings.
@@ -78,9 +78,4 @@ fn unsafe_code_is_confined() {
 fn links_between_documents_resolve() {
     let root = root();
     run(|source| check_links(source, |path| root.join(path).exists()));
-}
-
-#[test]
-fn conditions_suit_the_oldest_supported_compiler() {
-    run(check_let_chains);
 }

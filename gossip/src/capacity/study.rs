@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -184,8 +184,7 @@ impl Question {
         let left = all.len() - all.len() * tenths / 10;
         let (mut survived, mut nearby) = (0, 0);
         for _ in 0..self.catastrophes {
-            let left: BTreeSet<NodeId> =
-                all.iter().copied().choose_multiple(random, left).into_iter().collect();
+            let left: BTreeSet<NodeId> = all.iter().copied().sample(random, left).into_iter().collect();
             survived += usize::from(rule.can_rebuild(&left));
             let can_rebuild_nearby = |node: &&NodeId| {
                 rule.can_rebuild(&overlay.closed(**node).filter(|near| left.contains(near)).collect())

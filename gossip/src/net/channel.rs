@@ -1,7 +1,7 @@
 //! The connections that a node keeps to each peer.
 
 use quinn::ConnectionId;
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::NodeId;
 use sustain_proto::wire::Lane;
 
@@ -55,6 +55,6 @@ impl Channel {
 }
 
 /// A first connection id with which to dial a peer's connection for logs.
-pub(crate) fn first_id_for_logs(peer: NodeId, random: &mut impl RngCore) -> ConnectionId {
+pub(crate) fn first_id_for_logs(peer: NodeId, random: &mut impl Rng) -> ConnectionId {
     ConnectionId::new(&[&Side::Server.tag(peer)[..], &random.next_u64().to_le_bytes(), LOGS_MARK].concat())
 }

@@ -30,7 +30,7 @@ impl Congestion {
     fn change_urgent_bytes(&self, change: impl Fn(u64) -> u64) {
         let bounded = |bytes| Some(change(bytes).min(URGENT_BYTES_MAX));
         // An update fails only if its closure returns none.
-        let _ = self.urgent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, bounded);
+        let _ = self.urgent_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, bounded);
     }
 }
 

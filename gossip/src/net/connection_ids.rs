@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// Long enough that ids do not collide.
 const BYTES: usize = 12;
 
 /// An id that starts with `tag`.
-pub(crate) fn tagged(tag: [u8; 4], random: &mut impl RngCore) -> ConnectionId {
+pub(crate) fn tagged(tag: [u8; 4], random: &mut impl Rng) -> ConnectionId {
     let mut bytes = [0; BYTES];
     random.fill_bytes(&mut bytes);
     bytes[..tag.len()].copy_from_slice(&tag);

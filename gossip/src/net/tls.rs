@@ -160,6 +160,11 @@ impl ClientCertVerifier for Pins {
     }
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, whose keys do not fit in one packet")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
 fn pins(provider: &CryptoProvider, pinned: Arc<Pinned>) -> Arc<Pins> {
     Arc::new(Pins { pinned, algorithms: provider.signature_verification_algorithms })
 }
@@ -171,7 +176,7 @@ pub(crate) fn server(
     pinned: Arc<Pinned>,
     versions: Versions,
 ) -> Result<QuicServerConfig, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     let mut config = rustls::ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(pins(&provider, pinned))
@@ -206,7 +211,7 @@ pub(crate) fn client_with_alpn(
     node: NodeId,
     protocols: Vec<Vec<u8>>,
 ) -> Result<QuicClientConfig, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     let mut config = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -229,7 +234,7 @@ mod tests {
     #[test]
     fn keys_do_not_expire() {
         let (key, stranger) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
-        let pins = pins(&ring::default_provider(), only(key.node_id()));
+        let pins = pins(&provider(), only(key.node_id()));
         let name = ServerName::try_from(SERVER_NAME).unwrap();
         for years in [0, 56, 10_000] {
             let now = UnixTime::since_unix_epoch(Duration::from_secs(years * 31_557_600));

@@ -1,6 +1,6 @@
 //! Logic: plans and injects faults.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
@@ -221,7 +221,7 @@ impl World {
         }
         let size = self.random.random_range(1..=self.nodes.len() / 2);
         let all: Vec<NodeNumber> = self.nodes.keys().copied().collect();
-        self.net.island = all.into_iter().choose_multiple(&mut self.random, size).into_iter().collect();
+        self.net.island = all.into_iter().sample(&mut self.random, size).into_iter().collect();
         if let Some(successor) = successor {
             self.net.island.insert(self.main.primary);
             self.net.island.remove(&successor);

@@ -192,7 +192,7 @@ impl World {
         let liars = self.nodes.iter().filter(|(_, node)| node.is_liar).map(|(number, _)| *number);
         let core: BTreeSet<NodeNumber> = primaries.chain(self.warm.iter().copied()).chain(liars).collect();
         let rest = self.nodes.keys().copied().filter(|number| !core.contains(number));
-        for number in rest.choose_multiple(&mut self.random, self.scenario.gone) {
+        for number in rest.sample(&mut self.random, self.scenario.gone) {
             self.leave(number);
         }
     }

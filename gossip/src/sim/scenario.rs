@@ -1,7 +1,7 @@
 //! Logic: derives a scenario from a seed.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::NodeNumber;
 use super::faults::{Kinds, Mix};

@@ -1,6 +1,6 @@
 //! Logic: exponential retry backoff.
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// Delays that double from a minimum to a maximum. Each is randomly shortened by up to half, so that nodes that
 /// failed together do not retry together. The number of attempts is unlimited.

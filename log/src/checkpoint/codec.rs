@@ -266,14 +266,15 @@ impl PageEncoder<'_> {
 }
 
 /// Encodes what precedes the pages. Empty lists at the end are left out, which yields log format 1 if both are.
-fn encode_lists(table: &Table, copies: &Copies, excerpts: &Excerpts) -> postcard::Result<Vec<u8>> {
-    if excerpts.bytes() > 0 {
-        postcard::to_allocvec(&(table, copies, excerpts))
+fn encode_lists(table: &Table, copies: &Copies, excerpts: &Excerpts) -> io::Result<Vec<u8>> {
+    let encoded = if excerpts.bytes() > 0 {
+        postcard::to_vec(&(table, copies, excerpts))
     } else if copies.bytes() > 0 {
-        postcard::to_allocvec(&(table, copies))
+        postcard::to_vec(&(table, copies))
     } else {
-        postcard::to_allocvec(table)
-    }
+        postcard::to_vec(table)
+    };
+    encoded.map_err(io::Error::other)
 }
 
 /// Compresses the lists, followed by these parts of the buffer. With `is_bulk`, it also finds repetitions that are far
@@ -441,7 +442,7 @@ impl Overlay {
         self.link = digest.finish();
         self.regions.values_mut().for_each(|region| region.pages.evict());
         let lists = encode_lists(&Table { digest: self.link, regions }, &copies, &excerpts);
-        let lists = [placements, lists.map_err(io::Error::other)?, zeroed].concat();
+        let lists = [placements, lists?, zeroed].concat();
         let mut body = compress(&lists, &buffer, &stored, bulk_pages >= BULK_PAGES_MIN)?;
         let nonce = key.cipher.nonce(&self.link);
         let (head, piece) = payload.split_at(payload.len().min(HEAD_BYTES));
@@ -449,7 +450,7 @@ impl Overlay {
         key.cipher
             .seal(nonce, &[CONTEXT, head].concat(), &mut body)
             .map_err(|_| io::Error::other("it is too long"))?;
-        payload.extend(postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?);
+        payload.extend(postcard::to_vec(&(key.id, nonce)).map_err(io::Error::other)?);
         payload.extend_from_slice(&body);
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(io::Error::other("it is too long").into());

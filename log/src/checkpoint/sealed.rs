@@ -161,9 +161,6 @@ impl Sealer {
         }
         let head = PackPiece { name: self.name, offset, bytes: (payload.len() - HEAD_BYTES) as u32, id };
         payload[..HEAD_BYTES].copy_from_slice(&head.encode());
-        Ok(Some(Sealed {
-            payload,
-            placements: postcard::to_allocvec(&placements).map_err(io::Error::other)?,
-        }))
+        Ok(Some(Sealed { payload, placements: postcard::to_vec(&placements).map_err(io::Error::other)? }))
     }
 }

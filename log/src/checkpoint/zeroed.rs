@@ -53,6 +53,6 @@ impl Zeroed {
     /// The list as it appears in a plaintext and in its digest. An empty one is left out.
     pub(super) fn encode(&self) -> Vec<u8> {
         // A list of numbers always encodes.
-        if self.0.is_empty() { Vec::new() } else { postcard::to_allocvec(self).unwrap_or_default() }
+        if self.0.is_empty() { Vec::new() } else { postcard::to_vec(self).unwrap_or_default() }
     }
 }

@@ -81,7 +81,7 @@ pub(crate) fn encode_frame(address: u64, record: &Record, is_split: &[bool]) -> 
         ));
         payloads.extend([&payload[..omitted.start], &payload[omitted.end..]]);
     }
-    let head = postcard::to_allocvec(&head).map_err(io::Error::other)?;
+    let head = postcard::to_vec(&head).map_err(io::Error::other)?;
     let body_bytes = head.len() + payloads.iter().map(|payload| payload.len()).sum::<usize>();
     if body_bytes > MESSAGE_BYTES_MAX {
         return Err(io::Error::other("the record is too large"));

@@ -132,8 +132,8 @@ pub struct MessageError(String);
 /// # Errors
 /// If it is too long.
 pub fn encode(message: &impl Serialize) -> Result<Vec<u8>, MessageError> {
-    let mut frame =
-        postcard::to_extend(message, vec![0; 4]).map_err(|error| MessageError(error.to_string()))?;
+    let mut frame = vec![0; 4];
+    postcard::to_extend(message, &mut frame).map_err(|error| MessageError(error.to_string()))?;
     let bytes = frame.len() - 4;
     if bytes > MESSAGE_BYTES_MAX {
         return Err(MessageError(format!("it has {bytes} bytes")));

@@ -24,7 +24,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
@@ -170,7 +170,7 @@ impl Machine {
     }
 
     /// Handles one input, after which the caller takes the effects. `random` is used only for the nonces of terms.
-    pub(crate) fn input(&mut self, now_ms: u64, input: Input, random: &mut dyn RngCore) {
+    pub(crate) fn input(&mut self, now_ms: u64, input: Input, random: &mut dyn Rng) {
         match input {
             Input::Tick => self.tick(now_ms, random),
             Input::Heartbeat(heartbeat) => self.heartbeat(now_ms, heartbeat),
@@ -254,7 +254,7 @@ impl Machine {
         self.greatest = self.greatest.max(Some(term));
     }
 
-    fn tick(&mut self, now_ms: u64, random: &mut dyn RngCore) {
+    fn tick(&mut self, now_ms: u64, random: &mut dyn Rng) {
         let timing = self.config.timing;
         let gap_ms = now_ms.saturating_sub(self.ticked_ms);
         self.ticked_ms = now_ms;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::NodeId;
 
 use super::State;
@@ -60,7 +60,7 @@ impl Machine {
     }
 
     /// Updates the members. Removed nodes no longer count towards majorities or the current election.
-    pub(super) fn members(&mut self, now_ms: u64, peers: BTreeSet<NodeId>, random: &mut dyn RngCore) {
+    pub(super) fn members(&mut self, now_ms: u64, peers: BTreeSet<NodeId>, random: &mut dyn Rng) {
         self.reachable.retain(|node| peers.contains(node));
         for removed in self.config.peers.difference(&peers) {
             self.shutdowns.forget(removed);

@@ -21,7 +21,7 @@ proptest! {
         prop_assert_eq!(&text, &format!("\"{id}\""));
         prop_assert_eq!(serde_json::from_str::<SnapshotId>(&text).unwrap(), id);
 
-        let bytes = postcard::to_allocvec(&id).unwrap();
+        let bytes = postcard::to_vec(&id).unwrap();
         prop_assert_eq!(&bytes[..], id.as_bytes());
         prop_assert_eq!(postcard::from_bytes::<SnapshotId>(&bytes).unwrap(), id);
     }

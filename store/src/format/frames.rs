@@ -52,7 +52,7 @@ pub(crate) fn read_header(bytes: &[u8]) -> Result<(StoreFormat, Salt), String> {
 /// Encodes a frame for the offset `place`. Returns `None` if the body is too large.
 #[must_use]
 pub fn frame(salt: Salt, place: u64, value: &impl Serialize) -> Option<Vec<u8>> {
-    let body = postcard::to_extend(value, Vec::new()).ok()?;
+    let body = postcard::to_vec(value).ok()?;
     let mut bytes = FRAME_MAGIC.to_vec();
     bytes.extend_from_slice(&u32::try_from(body.len()).ok()?.to_le_bytes());
     bytes.extend_from_slice(&check(salt, place, &body));

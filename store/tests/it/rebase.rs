@@ -223,7 +223,7 @@ fn an_abandoned_rebase_changes_nothing() {
         fn total(&self, _: u64) {}
         fn advance(&self, _: u64) {}
         fn cancelled(&self) -> bool {
-            self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
+            self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
         }
     }
     let states = states();

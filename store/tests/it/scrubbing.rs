@@ -288,7 +288,7 @@ impl Progress for Stop {
     fn advance(&self, bytes: u64) {
         let _ = self
             .left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(bytes)));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(bytes)));
     }
     fn cancelled(&self) -> bool {
         self.left.load(Ordering::Relaxed) == 0

@@ -144,7 +144,7 @@ pub(crate) fn runs(mask: u16) -> impl Iterator<Item = Range<u64>> {
 #[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

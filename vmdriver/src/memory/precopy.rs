@@ -389,7 +389,7 @@ mod tests {
 
     use parking_lot::Mutex;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use sustain_store::FileSource;
 
     use super::*;

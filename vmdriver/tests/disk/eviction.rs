@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use sustain_vmdriver::disk::{Disk, DiskOrigin};
 use sustain_vmdriver::mark_disposable;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, Disk, DiskOptions, DiskOrigin, Unavailable};
 
 pub(crate) const MIB: u64 = 1 << 20;

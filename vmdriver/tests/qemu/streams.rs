@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, RestoreMode, VmDriver};
 
 use crate::agent::{run, wait_for_wake};

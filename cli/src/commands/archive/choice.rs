@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 use sustain_archive::{Archived, History, Members, Namesake, Series};
 use sustain_node::operations::Failure;
@@ -171,7 +171,8 @@ impl<'a> Catalog<'a> {
         if let Some(Ok(count)) = when.strip_prefix('-').map(str::parse::<usize>) {
             return line.get(count).map(|(_, choice)| *choice).ok_or_else(missing);
         }
-        let time_ms = time::parse(when, &Zoned::now()).map_err(|why| Failure::new(exit::USAGE, why))?;
+        let time_ms =
+            time::parse(when, &ZonedDateTime::now()).map_err(|why| Failure::new(exit::USAGE, why))?;
         line.iter().find(|(it, _)| Some(it.time_ms) <= time_ms).map(|(_, choice)| *choice).ok_or_else(missing)
     }
 }

@@ -58,7 +58,9 @@ pub(super) fn remarks(remarks: &Remarks, level: &str, output: &Output) -> Vec<Re
 /// Formats a time in the caller's zone.
 pub(super) fn local_time(time_ms: i64) -> String {
     match jiff::Timestamp::from_millisecond(time_ms) {
-        Ok(time) => time.to_zoned(jiff::tz::TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string(),
+        Ok(time) => {
+            time.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+        }
         Err(_) => "?".to_owned(),
     }
 }

@@ -114,7 +114,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
 
 /// Reports the node's state to systemd, if that started it.
 fn notify(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(false, state) {
+    if let Err(error) = sd_notify::notify(state) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
 }

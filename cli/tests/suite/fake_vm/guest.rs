@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use sustain_store::RegionSource;
 use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, SharedHold};
 

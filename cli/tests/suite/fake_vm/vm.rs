@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{MemfdFlags, memfd_create};
 use sustain_proto::{Region, RegionName};
 use sustain_store::{FileSource, RegionSource, RestoreTarget};

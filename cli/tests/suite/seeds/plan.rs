@@ -1,6 +1,6 @@
 //! What a seed decides: the cluster, the service's settings, and the rounds of faults and commands.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 

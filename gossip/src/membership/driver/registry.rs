@@ -108,7 +108,7 @@ impl Registry {
             return (quic::CLOSE_REFUSED, b"not in this cluster".to_vec());
         };
         // Encoding fails only if memory runs out.
-        (quic::CLOSE_REMOVED, postcard::to_allocvec(&removal).unwrap_or_default())
+        (quic::CLOSE_REMOVED, postcard::to_vec(&removal).unwrap_or_default())
     }
 
     /// Logs the first connection attempt of a removed node, which may retry indefinitely.

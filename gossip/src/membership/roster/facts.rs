@@ -174,7 +174,7 @@ fn rank(admission: &Signed<Admission>) -> (bool, &Signed<Admission>) {
 
 fn encoded(fact: &Fact) -> Vec<u8> {
     // Encoding fails only if memory runs out. The empty fallback matches no real fact.
-    postcard::to_allocvec(fact).unwrap_or_default()
+    postcard::to_vec(fact).unwrap_or_default()
 }
 
 fn short_hash(nonce: u64, fact: &Fact) -> [u8; 8] {

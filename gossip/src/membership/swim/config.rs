@@ -60,7 +60,7 @@ impl SwimConfig {
             num_indirect_probes: at_least_one(self.indirect),
             max_transmissions: NonZeroU8::new(transmissions).unwrap_or(NonZeroU8::MIN),
             suspect_to_down_after: Duration::from_millis(self.suspect_ms(nodes)),
-            remove_down_after: REMEMBERED,
+            remove_down_after: Some(REMEMBERED),
             max_packet_size: at_least_one(PACKET_BYTES_MAX),
             // `Swim` does this itself, because `foca` would also notify nodes that refuted the suspicion in time.
             notify_down_members: false,

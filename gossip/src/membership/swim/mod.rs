@@ -32,7 +32,7 @@ use foca::Timer;
 use foca::{Foca, Header, Member, Message, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use sustain_proto::NodeId;
 
@@ -314,7 +314,7 @@ impl Swim {
     fn call(&mut self, output: &mut Output) {
         let down = self.members.iter().filter(|(_, known)| known.health == Health::Down);
         let incarnations = down.map(|(node, known)| Incarnation { node: *node, number: known.incarnation });
-        for incarnation in incarnations.choose_multiple(&mut self.random, CALLED_MAX) {
+        for incarnation in incarnations.sample(&mut self.random, CALLED_MAX) {
             let _ = self.foca.announce(incarnation, &mut *output);
         }
     }

@@ -53,11 +53,11 @@ impl Packet {
 
     /// Encodes the packet.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        let mut bytes = postcard::to_extend(&self.header, Vec::with_capacity(256)).ok()?;
+        let mut bytes = postcard::to_vec(&self.header).ok()?;
         if let Some(updates) = &self.updates {
             bytes.extend_from_slice(&u16::try_from(updates.len()).ok()?.to_be_bytes());
             for update in updates {
-                bytes = postcard::to_extend(update, bytes).ok()?;
+                postcard::to_extend(update, &mut bytes).ok()?;
             }
         }
         Some(bytes)

@@ -31,7 +31,7 @@ fn probes_are_frozen() {
 
 #[test]
 fn echoes_are_frozen() {
-    let encode = |body: Body| postcard::to_allocvec(&body).unwrap();
+    let encode = |body: Body| postcard::to_vec(&body).unwrap();
     assert_eq!(encode(Body::Echo { padding: vec![0; 3] }), [2, 3, 0, 0, 0]);
     assert_eq!(encode(Body::EchoReply { padding: Vec::new() }), [3, 0]);
 }

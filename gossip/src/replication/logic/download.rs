@@ -1,6 +1,6 @@
 //! Logic: schedules download requests, with bounded concurrency, exponential backoff and resumption.
 
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use sustain_proto::NodeId;
 use sustain_proto::limits::GROUP_BYTES;
 
@@ -73,7 +73,7 @@ struct NextRequest {
 
 impl Replicator {
     /// Sends all requests that are allowed now, if a scheduling pass is due.
-    pub(super) fn schedule_downloads(&mut self, random: &mut dyn RngCore) {
+    pub(super) fn schedule_downloads(&mut self, random: &mut dyn Rng) {
         if !self.downloads.is_woken && self.download_due_ms() > self.now_ms {
             return;
         }
@@ -230,7 +230,7 @@ impl Replicator {
     }
 
     /// Fails the requests that have timed out.
-    fn expire_requests(&mut self, random: &mut dyn RngCore) {
+    fn expire_requests(&mut self, random: &mut dyn Rng) {
         let expired = self.jobs.pending();
         let expired: Vec<Request> = expired
             .filter(|(_, pending)| pending.deadline_ms <= self.now_ms)
@@ -287,7 +287,7 @@ impl Replicator {
         }
     }
 
-    pub(super) fn on_failed(&mut self, request: Request, random: &mut dyn RngCore) {
+    pub(super) fn on_failed(&mut self, request: Request, random: &mut dyn Rng) {
         let now_ms = self.now_ms;
         self.downloads.wake();
         let Some((job, pending)) = self.jobs.finish_request(request) else { return };
@@ -307,13 +307,7 @@ impl Replicator {
         }
     }
 
-    pub(super) fn on_refusal(
-        &mut self,
-        from: NodeId,
-        request: Request,
-        why: Refusal,
-        random: &mut dyn RngCore,
-    ) {
+    pub(super) fn on_refusal(&mut self, from: NodeId, request: Request, why: Refusal, random: &mut dyn Rng) {
         let now_ms = self.now_ms;
         self.downloads.wake();
         let is_from_peer = |job: &Job| job.pending.get(&request).is_some_and(|pending| pending.from == from);

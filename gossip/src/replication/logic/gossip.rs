@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use rand::seq::IteratorRandom;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use sustain_proto::{KeyId, NodeId, ServiceName, Signature, Signed};
 
 use super::Replicator;
@@ -455,7 +455,7 @@ impl Replicator {
     }
 
     /// Starts an anti-entropy round with a random peer, if it is time.
-    pub(super) fn run_anti_entropy(&mut self, random: &mut dyn RngCore) {
+    pub(super) fn run_anti_entropy(&mut self, random: &mut dyn Rng) {
         if self.now_ms < self.gossip.anti_entropy_ms {
             return;
         }
@@ -475,7 +475,7 @@ impl Replicator {
     }
 
     /// Sends a digest. The peer answers with what it has in addition, and requests what it lacks.
-    pub(super) fn send_digest(&mut self, node: NodeId, random: &mut dyn RngCore) {
+    pub(super) fn send_digest(&mut self, node: NodeId, random: &mut dyn Rng) {
         let mut catalogs: Vec<(ServiceName, Version)> =
             self.branches.all().map(|(branch, catalog)| (branch.service.clone(), catalog.version)).collect();
         if catalogs.len() > limits::LINES_TOLD_MAX {

@@ -71,7 +71,7 @@ mod wants;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::{KeyId, NodeId, ServiceName, SnapshotId};
 
 pub use branch::Branch;
@@ -287,7 +287,7 @@ impl Replicator {
     }
 
     /// Handles one event and returns the actions to perform.
-    pub fn handle(&mut self, now_ms: u64, event: Event, random: &mut dyn RngCore) -> Vec<Action> {
+    pub fn handle(&mut self, now_ms: u64, event: Event, random: &mut dyn Rng) -> Vec<Action> {
         self.now_ms = now_ms.max(self.now_ms);
         match event {
             Event::Wake => self.downloads.wake(),
@@ -327,7 +327,7 @@ impl Replicator {
         &mut self,
         now_ms: u64,
         (from, receipt): (NodeId, Receipt),
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
     ) -> Vec<Action> {
         self.now_ms = now_ms.max(self.now_ms);
         self.on_report(from, receipt);
@@ -358,7 +358,7 @@ impl Replicator {
     }
 
     /// Runs all steps that are due.
-    fn run_due_steps(&mut self, random: &mut dyn RngCore) {
+    fn run_due_steps(&mut self, random: &mut dyn Rng) {
         if self.overlay_update_ms() <= self.now_ms {
             self.update_overlay();
         }
@@ -393,7 +393,7 @@ impl Replicator {
         all.into_iter().min().unwrap_or(u64::MAX).max(self.now_ms + 1)
     }
 
-    fn on_message(&mut self, from: NodeId, message: Message, random: &mut dyn RngCore) {
+    fn on_message(&mut self, from: NodeId, message: Message, random: &mut dyn Rng) {
         match message {
             Message::Digest { catalogs, buckets } => self.on_digest(from, &catalogs, buckets.as_deref()),
             Message::Get { service, term, known } => self.on_get(from, &Branch { service, term }, &known),

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use super::Replicator;
 use super::part::Part;
@@ -118,7 +118,7 @@ impl Replicator {
     }
 
     /// Chooses a fragment index or considers a move, if a check is due.
-    pub(super) fn update_placement(&mut self, random: &mut dyn RngCore) {
+    pub(super) fn update_placement(&mut self, random: &mut dyn Rng) {
         if self.placement.is_stale {
             self.placement.is_stale = false;
             self.placement.check_ms = self.placement.check_ms.min(self.now_ms + BATCH_MS);
@@ -145,7 +145,7 @@ impl Replicator {
         }
     }
 
-    fn consider_move(&mut self, random: &mut dyn RngCore) {
+    fn consider_move(&mut self, random: &mut dyn Rng) {
         let view = self.view();
         let short = self.overlay.closed(self.me).filter(|centre| view.margin(*centre) < 0);
         let (mut is_short, mut mine) = (false, None);
@@ -177,7 +177,7 @@ impl Replicator {
 
     /// If a neighbourhood stays short, because the responsible node does not know or no single move helps, moves this
     /// node to a fragment that helps or does no harm. The long random delay keeps such moves rare.
-    fn fallback_move(&mut self, random: &mut dyn RngCore) -> Option<Move> {
+    fn fallback_move(&mut self, random: &mut dyn Rng) -> Option<Move> {
         let wait_ms = random.random_range(FALLBACK_MS..4 * FALLBACK_MS);
         let due_ms = *self.placement.fallback_ms.get_or_insert(self.now_ms + wait_ms);
         if self.now_ms < due_ms {

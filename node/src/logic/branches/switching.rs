@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
 use sustain_proto::{Held, Term};
 
@@ -195,7 +195,7 @@ impl Machine {
         self.settle(tip);
     }
 
-    pub(in crate::logic) fn paused(&mut self, now_ms: u64, seq: Option<u64>, random: &mut dyn RngCore) {
+    pub(in crate::logic) fn paused(&mut self, now_ms: u64, seq: Option<u64>, random: &mut dyn Rng) {
         let is_switching = self.is_switching();
         let Some(Switch { from, to, resolves }) =
             self.branches.switching.pending.take().filter(|_| is_switching)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use sustain_proto::wire::{Cursor, RunRecord};
 use sustain_proto::{Held, Term, TermOrigin, limits};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::wire::{Ballot, RunRecord, SnapshotSummary};
 use sustain_proto::{NodeId, Term, TermOrigin};
 
@@ -42,7 +42,7 @@ impl Machine {
         from: NodeId,
         of_round: u64,
         ballot: Option<Ballot>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
     ) {
         let State::Electing { round, awaited, ballots, .. } = &mut self.state else { return };
         if of_round != *round || !self.config.peers.contains(&from) {
@@ -58,7 +58,7 @@ impl Machine {
     }
 
     /// Decides the election with the ballots received so far.
-    pub(in crate::logic) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn RngCore) {
+    pub(in crate::logic) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn Rng) {
         let successor = self.awaited_successor(now_ms);
         let State::Electing { lost, ballots, deadline_ms, .. } = &mut self.state else { return };
         let lost = *lost;
@@ -167,7 +167,7 @@ impl Machine {
         now_ms: u64,
         lost: Option<Term>,
         ballots: &BTreeMap<NodeId, Ballot>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
     ) -> bool {
         let known = self.all_known(ballots);
         let lineage = &self.lineage;
@@ -273,7 +273,7 @@ impl Machine {
         now_ms: u64,
         known: &[SnapshotSummary],
         ballots: &BTreeMap<NodeId, Ballot>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
     ) {
         let untouched = known.is_empty() && self.fetch_failures.is_empty() && !self.has_manifests;
         let is_new = untouched && !self.may_be_stored_elsewhere(now_ms, ballots);
@@ -307,7 +307,7 @@ impl Machine {
         now_ms: u64,
         from: Option<SnapshotSummary>,
         ballots: &BTreeMap<NodeId, Ballot>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
     ) -> Term {
         let counter = self.greatest.map_or(0, |greatest| greatest.counter).saturating_add(1);
         let term = Term { counter, node: self.config.node, nonce: random.next_u64() };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use sustain_proto::{Held, NodeId, PinName, SnapshotId, Term};
 
 use super::*;

@@ -14,7 +14,7 @@ mod standby;
 
 use std::collections::BTreeMap;
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_log::{Position, VoterStatus};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, Term, TermOrigin};
@@ -289,7 +289,7 @@ impl Machine {
         now_ms: u64,
         term: Term,
         outcome: Result<Elected, NotElected>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
     ) {
         if self.state.leading_term() != Some(term) || self.sync.campaign != Some(term) {
             return;

@@ -1,7 +1,7 @@
 //! Reacts to a guest that answers nobody or has panicked. A failover cures a bad host, but only a reboot cures a bad
 //! state, which every node would resume.
 
-use rand::Rng;
+use rand::RngExt;
 use sustain_proto::{NodeId, Term};
 use sustain_vmdriver::KernelState;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 use sustain_log::Entry;
 use sustain_proto::{SnapshotId, Term};
 use sustain_store::error_chain;

@@ -9,7 +9,7 @@ use std::time::Instant;
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner, OpenFlags,
     ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs,
-    Request,
+    Request, Whence,
 };
 use parking_lot::Mutex;
 use sustain_proto::SnapshotId;
@@ -228,7 +228,7 @@ impl Filesystem for StoreFiles {
         }
     }
 
-    fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.open_file(number) {
             // A snapshot is immutable, so the kernel's page cache stays valid.
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::FOPEN_KEEP_CACHE),
@@ -303,19 +303,17 @@ impl Filesystem for StoreFiles {
         _: &Request,
         _: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        from: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let handle = self.handles.get(handle.0);
         let Some(Handle::Region(view, _)) = handle.as_deref() else { return reply.error(Errno::EINVAL) };
-        let Ok(from) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
         let found = match whence {
-            SEEK_DATA => view.next_data(from),
-            SEEK_HOLE => view.next_hole(from),
-            _ => return reply.error(Errno::EINVAL),
+            Whence::Data => view.next_data(from),
+            Whence::Hole => view.next_hole(from),
         };
-        match found.and_then(|offset| i64::try_from(offset).ok()) {
+        match found {
             Some(offset) => reply.offset(offset),
             None => reply.error(Errno::ENXIO),
         }
@@ -326,7 +324,3 @@ impl Filesystem for StoreFiles {
         reply.statfs(0, 0, 0, 0, 0, sustain_proto::limits::CHUNK_BYTES as u32, 255, 512);
     }
 }
-
-/// Linux's `lseek` constants, which none of the dependencies export.
-const SEEK_DATA: i32 = 3;
-const SEEK_HOLE: i32 = 4;

@@ -20,8 +20,9 @@ mod watcher;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 
-use fuser::{BackgroundSession, Config, Session, SessionACL};
+use fuser::{Config, Session, SessionACL};
 use sustain_store::Store;
 
 pub use self::error::MountError;
@@ -36,7 +37,8 @@ use crate::view::Chunks;
 #[derive(Debug)]
 pub struct Mount {
     path: PathBuf,
-    session: Option<BackgroundSession>,
+    /// The thread that runs the FUSE session, which ends with the mount.
+    session: Option<JoinHandle<io::Result<()>>>,
     watcher: Option<Watcher>,
     chunks: Arc<Chunks>,
     _janitor: Janitor,
@@ -85,8 +87,10 @@ impl Mount {
         );
         config.clone_fd = true;
         // The kernel enforces access according to the mount options.
-        let session = Session::from_fd(files, channel, SessionACL::All, config).and_then(Session::spawn);
-        mount.session = Some(session.map_err(failed)?);
+        let session = Session::from_fd(files, channel, SessionACL::All, config);
+        let thread = thread::Builder::new().name("fuse".to_owned());
+        let running = session.and_then(|session| thread.spawn(|| session.run()));
+        mount.session = Some(running.map_err(failed)?);
         Ok(mount)
     }
 
@@ -99,7 +103,7 @@ impl Mount {
     /// Whether the store is still mounted. Another process may have unmounted it.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| !session.guard.is_finished())
+        self.session.as_ref().is_some_and(|session| !session.is_finished())
     }
 
     /// The current size of the chunk cache.
@@ -117,7 +121,7 @@ impl Mount {
     }
 
     fn shut_down(&mut self) -> Result<Unmounted, MountError> {
-        let alive = self.session.as_ref().is_none_or(|session| !session.guard.is_finished());
+        let alive = self.session.as_ref().is_none_or(|session| !session.is_finished());
         let mut outcome = Ok(Unmounted::Clean);
         if alive {
             outcome = match unmount::unmount(&self.path, false) {
@@ -134,8 +138,7 @@ impl Mount {
         }
         if let (Some(session), Ok(Unmounted::Clean)) = (self.session.take(), &outcome) {
             // The threads exit with the mount, and their result no longer matters.
-            let joined: io::Result<()> = session.join();
-            if let Err(error) = joined {
+            if let Ok(Err(error)) = session.join() {
                 tracing::debug!(%error, "a FUSE thread failed");
             }
         }

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sustain_proto::{PinName, Region, chunk_count};
 use sustain_store::{RebasePolicy, RestoreTarget, Retention, StoreFormat};
 

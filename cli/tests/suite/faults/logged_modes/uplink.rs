@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rand::RngCore;
+use rand::Rng;
 use rustix::process::Signal;
 use serde::Deserialize;
 

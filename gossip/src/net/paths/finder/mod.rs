@@ -22,7 +22,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use sustain_proto::NodeId;
 use sustain_proto::address::{Address, is_private};
 
@@ -211,9 +211,8 @@ impl Finder {
             };
             classes[class].push(*relay);
         }
-        let mut choose = |class: Vec<NodeId>| {
-            class.into_iter().choose_multiple(&mut self.random, limits::RELAYS_PER_CLASS)
-        };
+        let mut choose =
+            |class: Vec<NodeId>| class.into_iter().sample(&mut self.random, limits::RELAYS_PER_CLASS);
         classes.into_iter().flat_map(&mut choose).collect()
     }
 

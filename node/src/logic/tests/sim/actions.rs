@@ -1,6 +1,6 @@
 //! Executes a machine's actions in the simulated cluster: messages, VMs and snapshots.
 
-use rand::RngCore;
+use rand::Rng;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 

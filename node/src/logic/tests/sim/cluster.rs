@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sustain_proto::wire::{Ballot, BranchReport, Cursor, RunRecord, SnapshotSummary};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 

@@ -1,6 +1,6 @@
 //! Random faults for the simulated cluster.
 
-use rand::Rng;
+use rand::RngExt;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{SnapshotId, Term};
 

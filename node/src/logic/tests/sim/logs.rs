@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
+use rand::RngExt;
 use sustain_log::{Election, Entry, Leader, Member, MemoryReplica, Reply, Request};
 use sustain_proto::wire::{Readiness, SnapshotSummary};
 use sustain_proto::{Held, Term};

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::AtomicBool;
 
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::{
