@@ -464,11 +464,11 @@ impl<'a> Series<'a> {
             Some(manifest) => manifest,
             None => &self.manifest(&Object::Manifest(id))?,
         };
-        if let Some(base) = manifest.base().map(Object::Base) {
-            if !needed.contains_key(&base) {
-                self.add_packs(&self.manifest(&base)?, needed)?;
-                needed.insert(base, None);
-            }
+        if let Some(base) = manifest.base().map(Object::Base)
+            && !needed.contains_key(&base)
+        {
+            self.add_packs(&self.manifest(&base)?, needed)?;
+            needed.insert(base, None);
         }
         self.add_packs(manifest, needed)
     }

@@ -68,10 +68,10 @@ fn arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
 
 fn row(arg: &Arg) -> String {
     let mut help = cell(arg.get_long_help().or(arg.get_help()));
-    if let (true, [default]) = (arg.get_action().takes_values(), arg.get_default_values()) {
-        if !default.is_empty() {
-            write!(help, " [default: {}]", default.to_string_lossy()).unwrap();
-        }
+    if let (true, [default]) = (arg.get_action().takes_values(), arg.get_default_values())
+        && !default.is_empty()
+    {
+        write!(help, " [default: {}]", default.to_string_lossy()).unwrap();
     }
     format!("| `{}` | {help} |\n", arg.to_string().replace('|', "\\|"))
 }

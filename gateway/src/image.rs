@@ -154,10 +154,10 @@ impl Image {
     /// find the pages of a file only in such runs.
     fn block_for_long(&self, last: Option<u32>) -> Option<u32> {
         let unused = ((self.unused as usize) < BLOCKS).then_some(self.unused);
-        if let Some(next) = last.map(|last| last + 1) {
-            if self.free.contains(&next) || (Some(next) == unused && next % RUN_BLOCKS != 0) {
-                return Some(next);
-            }
+        if let Some(next) = last.map(|last| last + 1)
+            && (self.free.contains(&next) || (Some(next) == unused && next % RUN_BLOCKS != 0))
+        {
+            return Some(next);
         }
         let is_free = |first: &u32| (*first..first + RUN_BLOCKS).all(|block| self.free.contains(&block));
         (0..self.unused).step_by(RUN_BLOCKS as usize).find(is_free).or(unused)

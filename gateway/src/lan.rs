@@ -94,10 +94,11 @@ impl Lan {
 
     /// Notes the source address of any packet.
     pub(crate) fn heard(&mut self, from: IpAddr, now_ms: u64) {
-        if let IpAddr::V6(from) = from {
-            if is_on_link(from) && *self.ipv6.get_or_insert(from) == from {
-                self.heard_ms = now_ms;
-            }
+        if let IpAddr::V6(from) = from
+            && is_on_link(from)
+            && *self.ipv6.get_or_insert(from) == from
+        {
+            self.heard_ms = now_ms;
         }
     }
 

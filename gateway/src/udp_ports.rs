@@ -52,11 +52,11 @@ impl UdpPorts {
         let port = flow.peer.guest_port;
         let is_new = !self.checks.contains_key(&port);
         let check = self.checks.entry(port).or_insert(Check { due_ms: now_ms + CANARY_MS, held: Vec::new() });
-        if let Some(data) = data {
-            if self.held_bytes < CANARY_QUEUE_BYTES_MAX {
-                self.held_bytes += OVERHEAD_BYTES + data.len();
-                check.held.push((flow, data.to_vec()));
-            }
+        if let Some(data) = data
+            && self.held_bytes < CANARY_QUEUE_BYTES_MAX
+        {
+            self.held_bytes += OVERHEAD_BYTES + data.len();
+            check.held.push((flow, data.to_vec()));
         }
         is_new
     }

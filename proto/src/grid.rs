@@ -22,8 +22,7 @@ pub const fn chunk_bytes_at(region_bytes: u64, position: u64) -> usize {
 #[must_use]
 pub fn is_zero(bytes: &[u8]) -> bool {
     // The compiler vectorizes the 64-byte words, so this runs at memory speed.
-    let words = bytes.chunks_exact(64);
-    let rest = words.remainder();
-    words.into_iter().all(|word| word.iter().fold(0, |all, byte| all | byte) == 0)
+    let (words, rest) = bytes.as_chunks::<64>();
+    words.iter().all(|word| word.iter().fold(0, |all, byte| all | byte) == 0)
         && rest.iter().all(|byte| *byte == 0)
 }

@@ -21,7 +21,7 @@ impl GroupHasher {
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             // Finalize a group only once more data arrives: a single-group piece is finalized as the root.
-            if self.bytes > 0 && self.bytes % GROUP_BYTES == 0 {
+            if self.bytes > 0 && self.bytes.is_multiple_of(GROUP_BYTES) {
                 let mut next = blake3::Hasher::new();
                 next.set_input_offset(self.bytes);
                 self.values.push(mem::replace(&mut self.hasher, next).finalize_non_root());

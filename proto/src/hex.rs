@@ -1,5 +1,7 @@
 //! Ids as lower-case hexadecimal text.
 
+use data_encoding::HEXLOWER;
+
 /// A string is not a hexadecimal id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HexError {
@@ -20,13 +22,7 @@ pub enum HexError {
 }
 
 pub(crate) fn encode(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        text.push(char::from(DIGITS[usize::from(byte >> 4)]));
-        text.push(char::from(DIGITS[usize::from(byte & 15)]));
-    }
-    text
+    HEXLOWER.encode(bytes)
 }
 
 pub(crate) fn decode<const N: usize>(text: &str) -> Result<[u8; N], HexError> {
@@ -34,22 +30,16 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Result<[u8; N], HexError> {
         return Err(HexError::Length { expected: N * 2, found: text.len() });
     }
     let mut bytes = [0_u8; N];
-    for (position, digit) in text.bytes().enumerate() {
-        let value = match digit {
-            b'0'..=b'9' => digit - b'0',
-            b'a'..=b'f' => digit - b'a' + 10,
-            _ => return Err(HexError::Digit { position }),
-        };
-        bytes[position / 2] = bytes[position / 2] << 4 | value;
+    match HEXLOWER.decode_mut(text.as_bytes(), &mut bytes) {
+        Ok(_) => Ok(bytes),
+        Err(partial) => Err(HexError::Digit { position: partial.error.position }),
     }
-    Ok(bytes)
 }
 
 /// Decodes a hexadecimal string of any length up to `bytes_max` bytes; `None` if it is invalid or too long.
 pub(crate) fn decode_all(text: &str, bytes_max: usize) -> Option<Vec<u8>> {
-    if text.len() > bytes_max * 2 || text.len() % 2 != 0 || !text.is_ascii() {
+    if text.len() > bytes_max * 2 {
         return None;
     }
-    let pairs = text.as_bytes().chunks_exact(2).map(std::str::from_utf8);
-    pairs.map(|pair| decode::<1>(pair.ok()?).ok().map(|[byte]| byte)).collect()
+    HEXLOWER.decode(text.as_bytes()).ok()
 }

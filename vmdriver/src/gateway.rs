@@ -127,10 +127,10 @@ impl Gateway {
     pub(crate) fn with<T>(&self, change: impl FnOnce(&mut Router, &mut Moment<'_>) -> T) -> T {
         let wake_early = |state: &mut State, _, result| {
             let due_ms = state.router.due_ms().unwrap_or(u64::MAX);
-            if let Some(wire) = state.wire.as_mut().filter(|wire| wire.is_blocked || due_ms < wire.wakes_ms) {
-                if std::mem::take(&mut wire.wakes_ms) > 0 {
-                    (wire.wake)();
-                }
+            if let Some(wire) = state.wire.as_mut().filter(|wire| wire.is_blocked || due_ms < wire.wakes_ms)
+                && std::mem::take(&mut wire.wakes_ms) > 0
+            {
+                (wire.wake)();
             }
             result
         };

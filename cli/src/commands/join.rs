@@ -128,10 +128,10 @@ fn own_details(args: &JoinArgs, token: &Token, output: &Output) -> Result<(Addre
         .with_hint("omit --address and --listen; the token is still valid"));
     }
     let mismatch = |address: &SocketAddr| crate::families::warning(args.listen?, *address);
-    if token.addresses.iter().all(|address| mismatch(address).is_some()) {
-        if let Some(warning) = token.addresses.first().and_then(mismatch) {
-            output.message(&format!("warning: {warning}"));
-        }
+    if token.addresses.iter().all(|address| mismatch(address).is_some())
+        && let Some(warning) = token.addresses.first().and_then(mismatch)
+    {
+        output.message(&format!("warning: {warning}"));
     }
     let port = port.unwrap_or(addresses.port);
     let (name, domain) = (args.name.clone().map_or_else(machine_name, Ok)?, args.domain.clone());

@@ -101,11 +101,12 @@ pub(crate) fn pack(
         tree.excluded = inner.map(|path| tree.directory.join(path)).collect();
         tree.excluded.extend(host.path("").canonicalize());
         // A mount of the home directory must not take the registries' passwords along.
-        if let Ok(logins) = host.home.join(".docker").canonicalize() {
-            if logins.starts_with(tree.root()) && logins != tree.root() {
-                warnings.push(format!("{} is left out, because it has your logins", logins.display()));
-                tree.excluded.push(logins);
-            }
+        if let Ok(logins) = host.home.join(".docker").canonicalize()
+            && logins.starts_with(tree.root())
+            && logins != tree.root()
+        {
+            warnings.push(format!("{} is left out, because it has your logins", logins.display()));
+            tree.excluded.push(logins);
         }
         let parcel = Parcel::pack(host, tree, format, true, None).map_err(explain)?;
         let mut packed =

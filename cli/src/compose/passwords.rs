@@ -13,10 +13,10 @@ pub(super) fn conceal(message: &str, texts: &[String]) -> String {
 
 fn conceal_line(line: &str, texts: &[String]) -> String {
     let name = line.split_once(" variable is not set").and_then(|(start, _)| start.rsplit(' ').next());
-    if let Some(name) = name.map(|name| name.trim_matches(['"', '\\'])) {
-        if texts.iter().flat_map(|text| text.lines()).any(|line| has_in_password(line, name)) {
-            return "a password has a `$`, which Compose takes for a variable; write it as `$$`".to_owned();
-        }
+    if let Some(name) = name.map(|name| name.trim_matches(['"', '\\']))
+        && texts.iter().flat_map(|text| text.lines()).any(|line| has_in_password(line, name))
+    {
+        return "a password has a `$`, which Compose takes for a variable; write it as `$$`".to_owned();
     }
     let lowercase = line.to_ascii_lowercase();
     let ends = OPENINGS.iter().filter_map(|opening| Some(lowercase.find(opening)? + opening.len()));

@@ -89,11 +89,12 @@ impl<'a> Sources<'a> {
             ));
         }
         // If COMPOSE_FILE leads to another directory, the `.env` files of both apply.
-        if let Some(working) = &self.working_directory {
-            if *working != self.directory && self.env_files.is_empty() {
-                self.env_files = vec![self.directory.join(".env"), working.join(".env")];
-                self.env_files.retain(|path| path.is_file());
-            }
+        if let Some(working) = &self.working_directory
+            && *working != self.directory
+            && self.env_files.is_empty()
+        {
+            self.env_files = vec![self.directory.join(".env"), working.join(".env")];
+            self.env_files.retain(|path| path.is_file());
         }
         Ok(())
     }

@@ -257,18 +257,18 @@ impl DemoCluster {
     /// Stops all nodes. Returns the directory if `keep` is set, and removes it otherwise.
     pub(crate) async fn stop(mut self, keep: bool) -> Option<PathBuf> {
         for node in &mut self.nodes {
-            if let Some(process) = &node.process {
-                if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
-                    let _ = kill_process(pid, Signal::TERM);
-                }
+            if let Some(process) = &node.process
+                && let Some(pid) = process.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
+            {
+                let _ = kill_process(pid, Signal::TERM);
             }
         }
         for node in &mut self.nodes {
-            if let Some(mut process) = node.process.take() {
-                if tokio::time::timeout(EXIT_TIMEOUT, process.wait()).await.is_err() {
-                    // The grace period is over. This call also reaps the child.
-                    let _ = process.kill().await;
-                }
+            if let Some(mut process) = node.process.take()
+                && tokio::time::timeout(EXIT_TIMEOUT, process.wait()).await.is_err()
+            {
+                // The grace period is over. This call also reaps the child.
+                let _ = process.kill().await;
             }
         }
         keep.then(|| self.directory.keep())

@@ -90,10 +90,10 @@ impl Output {
         if failure.exit_code == exit::BROKEN_PIPE {
             return;
         }
-        if self.json {
-            if let Ok(text) = serde_json::to_string(failure) {
-                let _ = self.line(&text);
-            }
+        if self.json
+            && let Ok(text) = serde_json::to_string(failure)
+        {
+            let _ = self.line(&text);
         }
         self.report(failure);
     }

@@ -117,8 +117,8 @@ fn guest_survives_a_hung_or_killed_qemu_and_a_killed_node_and_cleans_up() {
     cluster.wait("the restarted node", || cluster.status(killed));
     cluster.wait("the removal of the old disk", || (!run.join("disk").exists()).then_some(()));
 
-    for node in 0..4 {
-        drop(cluster.nodes[node].as_mut().unwrap().stdin.take());
+    for node in &mut cluster.nodes[..4] {
+        drop(node.as_mut().unwrap().stdin.take());
     }
     cluster.wait("all nodes to exit", || {
         let mut nodes = cluster_nodes(&cluster).into_iter();

@@ -24,7 +24,7 @@ const CORRUPT_MIB: usize = 60;
 
 /// The checksum that the guest reports for one MiB of the payload. See `testdata/guest/counter`.
 fn sum(mib: &[u8]) -> u64 {
-    let words = mib.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().unwrap()));
+    let words = mib.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
     words.fold(0xcbf2_9ce4_8422_2325, |sum, word| (sum ^ word).wrapping_mul(0x100_0000_01b3))
 }
 

@@ -164,7 +164,7 @@ fn make_state(path: &Path, mib: usize) -> Outcome<()> {
         if number % 2 == 0 {
             noise.fill(&mut block);
         } else {
-            for page in block.chunks_exact_mut(4_096) {
+            for page in block.as_chunks_mut::<4_096>().0 {
                 page.fill(0);
                 noise.fill(&mut page[..1_024]);
                 for (at, byte) in page[1_024..3_072].iter_mut().enumerate() {

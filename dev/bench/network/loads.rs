@@ -58,7 +58,7 @@ impl Client<'_> {
     fn upload(self) -> io::Result<f64> {
         let (mut connection, started) = (Connection::open(self.server)?, Instant::now());
         let head = format!("HEAD /small HTTP/1.1\r\nHost: db\r\nContent-Length: {BODY_BYTES}\r\n\r\n");
-        let bodies = self.noise.chunks_exact(BODY_BYTES).cycle().take(BODIES_MAX);
+        let bodies = self.noise.as_chunks::<BODY_BYTES>().0.iter().cycle().take(BODIES_MAX);
         let mut sent = 0;
         for body in bodies.take_while(|_| started.elapsed() < self.window) {
             connection.send(head.as_bytes())?;

@@ -101,7 +101,9 @@ impl Machine {
         let mut buffer = vec![1; data.len() * CHUNK_BYTES];
         let pairs = |buffer: &'_ mut [u8], each: &mut dyn FnMut(usize, &mut [u8]) -> io::Result<()>| {
             buffer
-                .chunks_exact_mut(CHUNK_BYTES)
+                .as_chunks_mut::<CHUNK_BYTES>()
+                .0
+                .iter_mut()
                 .enumerate()
                 .try_for_each(|(number, buffer)| each(number, buffer))
         };

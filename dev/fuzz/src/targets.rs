@@ -150,10 +150,10 @@ fn frame(bytes: &[u8]) {
         if let Ok(message) = decode_frame::<Message>(body, bytes_max) {
             assert!(encode_frame(&message, bytes_max).is_ok());
         }
-        if let Ok(request) = decode_frame::<Request>(body, bytes_max) {
-            if request.check().is_ok() {
-                assert!(encode_frame(&request, bytes_max).is_ok());
-            }
+        if let Ok(request) = decode_frame::<Request>(body, bytes_max)
+            && request.check().is_ok()
+        {
+            assert!(encode_frame(&request, bytes_max).is_ok());
         }
         if let Ok(call @ (AnyRequest::Call(..) | AnyRequest::Definitions(_))) =
             AnyRequest::decode(body, bytes_max)
@@ -163,10 +163,10 @@ fn frame(bytes: &[u8]) {
         if let Ok(reply) = decode_frame::<Reply>(body, bytes_max) {
             assert!(encode_frame(&reply, bytes_max).is_ok());
         }
-        if let Ok(response) = decode_frame::<Response>(body, bytes_max) {
-            if response.check().is_ok() {
-                assert!(encode_frame(&response, bytes_max).is_ok());
-            }
+        if let Ok(response) = decode_frame::<Response>(body, bytes_max)
+            && response.check().is_ok()
+        {
+            assert!(encode_frame(&response, bytes_max).is_ok());
         }
     }
 }

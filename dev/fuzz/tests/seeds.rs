@@ -316,20 +316,20 @@ fn add_swim_seeds(seeds: &mut Seeds) {
         let now_ms = round * 200;
         let mut answers = Vec::new();
         for action in actions {
-            if let SwimAction::Send { to, datagram } = action {
-                if to == one {
-                    talk.extend(u16::try_from(datagram.len()).unwrap().to_le_bytes());
-                    talk.extend(&datagram);
-                    answers.extend(near.datagram(other, &datagram, now_ms));
-                }
+            if let SwimAction::Send { to, datagram } = action
+                && to == one
+            {
+                talk.extend(u16::try_from(datagram.len()).unwrap().to_le_bytes());
+                talk.extend(&datagram);
+                answers.extend(near.datagram(other, &datagram, now_ms));
             }
         }
         actions = far.tick(now_ms);
         for action in answers {
-            if let SwimAction::Send { to, datagram } = action {
-                if to == other {
-                    actions.extend(far.datagram(one, &datagram, now_ms));
-                }
+            if let SwimAction::Send { to, datagram } = action
+                && to == other
+            {
+                actions.extend(far.datagram(one, &datagram, now_ms));
             }
         }
     }

@@ -112,7 +112,7 @@ impl<'a> Download<'a> {
             self.now_ms += 1;
             self.flow();
             self.receive();
-            if self.now_ms % LOOK_MS == 0 {
+            if self.now_ms.is_multiple_of(LOOK_MS) {
                 self.schedule.doubt(self.now_ms);
             }
         }

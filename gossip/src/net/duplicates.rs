@@ -111,16 +111,16 @@ pub(crate) async fn refuse(net: &Net, peer: NodeId, call: &Connection) -> bool {
     let incumbent = net.inbound.live(peer, Lane::Control).filter(|known| {
         caller_name(known).as_deref() != Some(instance) && known.remote_address() != call.remote_address()
     });
-    if let Some(incumbent) = incumbent {
-        if responds(net, peer, &incumbent).await {
-            let real = |connection: &Connection| net.paths.real(connection.remote_address());
-            let duplicate = Duplicate { incumbent: real(&incumbent), copy: real(call) };
-            call.close(quic::CLOSE_DUPLICATE, &duplicate.encode());
-            // A lost notice is repeated at the copy's next call.
-            let _ = incumbent.send_datagram(duplicate.encode().into());
-            report(net, peer, duplicate);
-            return true;
-        }
+    if let Some(incumbent) = incumbent
+        && responds(net, peer, &incumbent).await
+    {
+        let real = |connection: &Connection| net.paths.real(connection.remote_address());
+        let duplicate = Duplicate { incumbent: real(&incumbent), copy: real(call) };
+        call.close(quic::CLOSE_DUPLICATE, &duplicate.encode());
+        // A lost notice is repeated at the copy's next call.
+        let _ = incumbent.send_datagram(duplicate.encode().into());
+        report(net, peer, duplicate);
+        return true;
     }
     let is_withdrawn = name.starts_with(WITHDRAWN);
     if is_withdrawn {

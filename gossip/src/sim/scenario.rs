@@ -114,7 +114,7 @@ impl Scenario {
             Size::Large => 1_000,
         };
         // One seed in four has only lossy links and no faults, which allows stricter checks.
-        let is_calm = seed % 4 == 0;
+        let is_calm = seed.is_multiple_of(4);
         let is_rough = random.random_bool(0.4);
         let faults_ms = Self::least_ms(size) * 2 / 3;
         let count = if is_calm { 0 } else { Self::least_faults(size) + random.random_range(0..=4) };

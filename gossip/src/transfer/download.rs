@@ -6,9 +6,7 @@ use std::sync::Arc;
 
 use quinn::RecvStream;
 use sustain_proto::wire::{Request, Response};
-use sustain_proto::{
-    GROUP_VALUE_BYTES, GroupList, GroupValue, NodeId, PackRef, Piece, PieceRange, group_count,
-};
+use sustain_proto::{GROUP_VALUE_BYTES, GroupList, NodeId, PackRef, Piece, PieceRange, group_count};
 use sustain_store::{GroupReceiver, ImportError, PackBuilder, Received, error_chain};
 use tokio::sync::mpsc;
 
@@ -166,9 +164,8 @@ impl Downloader {
             let room = count as usize * GROUP_VALUE_BYTES;
             let (raw, end) = pump::fill(&mut stream, room, self.transfers.net.stall_timeout()).await;
             end.map_err(|error| error_chain(&error))?;
-            let values =
-                raw.chunks_exact(GROUP_VALUE_BYTES).filter_map(|value| GroupValue::try_from(value).ok());
-            match GroupList::check(*piece.root(), *bytes, values.collect()) {
+            let values = raw.as_chunks::<GROUP_VALUE_BYTES>().0.to_vec();
+            match GroupList::check(*piece.root(), *bytes, values) {
                 Ok(list) => self.report_event(Event::Listed(id, *piece, list)).await,
                 Err(_) => {
                     self.report_event(Event::Invalid(peer, *piece, Violation::InvalidList)).await;

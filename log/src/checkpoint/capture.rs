@@ -221,8 +221,11 @@ impl Capture {
                 if source.read_at(first * PAGE, pages).is_err() {
                     return;
                 }
-                let hashes =
-                    pages.chunks_exact(PAGE_BYTES).map(|page| (hash_of_page(page), Sample::of(page)));
+                let hashes = pages
+                    .as_chunks::<PAGE_BYTES>()
+                    .0
+                    .iter()
+                    .map(|page| (hash_of_page(page), Sample::of(page)));
                 region.read.extend((first..).zip(hashes));
             }
         }

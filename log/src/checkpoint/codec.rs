@@ -95,17 +95,18 @@ pub(super) fn xor(target: &mut [u8], other: &[u8]) {
 /// itself.
 fn is_similar(old: &[u8], new: &[u8]) -> bool {
     // Sums of 64 bytes fit into a byte, which lets the compiler use whole vectors.
-    let gain = |(old, new): (&[u8], &[u8])| {
+    let gain = |(old, new): (&[u8; 64], &[u8; 64])| {
         let gains = old.iter().zip(new).map(|(old, new)| i8::from(old == new) - i8::from(*new == 0));
         i32::from(gains.fold(0, i8::wrapping_add))
     };
-    old.chunks_exact(64).zip(new.chunks_exact(64)).map(gain).sum::<i32>() > 0
+    old.as_chunks().0.iter().zip(new.as_chunks().0).map(gain).sum::<i32>() > 0
 }
 
 /// Whether an encoded page has enough changed bytes to be worth a hash.
 fn is_costly(encoded: &[u8]) -> bool {
-    let changed = |part: &[u8]| part.iter().map(|byte| u8::from(*byte != 0)).fold(0, u8::wrapping_add);
-    encoded.chunks_exact(64).map(|part| usize::from(changed(part))).sum::<usize>() >= INDEXED_CHANGE_BYTES_MIN
+    let changed = |part: &[u8; 64]| part.iter().map(|byte| u8::from(*byte != 0)).fold(0, u8::wrapping_add);
+    encoded.as_chunks().0.iter().map(|part| usize::from(changed(part))).sum::<usize>()
+        >= INDEXED_CHANGE_BYTES_MIN
 }
 
 /// Whether a page of a region of this size may be copied. A small region is no source, because it may be resized.

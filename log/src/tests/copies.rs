@@ -348,7 +348,7 @@ fn a_power_cut_at_any_call_leaves_references_that_replay_to_an_acknowledged_stat
             return;
         }
         disk.restart(call);
-        let chain = open(&disk, 2).replica.chain.clone();
+        let chain = open(&disk, 2).replica.chain;
         let entries = Vec::from_iter(chain.iter().flat_map(|chain| chain.entries().cloned()));
         let replayed = replay(0, &guest.base, &entries, key(1, 1)).unwrap();
         assert!(states[acknowledged..].contains(&apply(&guest.base, &replayed.changes())), "call {call}");

@@ -168,10 +168,10 @@ fn open(
     if !call.is_dry_run {
         return Ok(Some(Bucket::create(location, options)?));
     }
-    if let Some(folder) = folder {
-        if !examine_folder(folder, FOLDER_SILENCE_MAX, &archiver.cancel, |folder| Ok(folder.exists()))? {
-            return Ok(None);
-        }
+    if let Some(folder) = folder
+        && !examine_folder(folder, FOLDER_SILENCE_MAX, &archiver.cancel, |folder| Ok(folder.exists()))?
+    {
+        return Ok(None);
     }
     match Bucket::open(location, options) {
         Err(ArchiveError::NoArchive(_)) => Ok(None),

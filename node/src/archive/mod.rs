@@ -287,10 +287,10 @@ fn save_records(archiver: &Archiver) {
 }
 
 fn save_if_changed(path: &Path, value: Option<&serde_json::Value>) {
-    if read_json(path).ok().flatten().as_ref() != value {
-        if let Err(failure) = write_json(path, value) {
-            tracing::warn!("{}", failure.error);
-        }
+    if read_json(path).ok().flatten().as_ref() != value
+        && let Err(failure) = write_json(path, value)
+    {
+        tracing::warn!("{}", failure.error);
     }
 }
 

@@ -95,10 +95,10 @@ impl Round<'_> {
                 }
             }
         }
-        if let Err(failure) = self.mark_deleted(&bucket, &listed.unwrap_or_default()) {
-            if !self.options.cancel.is_cancelled() {
-                tracing::warn!("cannot mark deleted services in the archive: {}", failure.error);
-            }
+        if let Err(failure) = self.mark_deleted(&bucket, &listed.unwrap_or_default())
+            && !self.options.cancel.is_cancelled()
+        {
+            tracing::warn!("cannot mark deleted services in the archive: {}", failure.error);
         }
         Ok(outcome)
     }

@@ -66,10 +66,10 @@ impl ServiceSettings {
     pub(crate) fn withhold(&mut self, node: &Config) -> Option<String> {
         let missing = Consent::missing(self, &node.allow)?;
         let service = &mut self.config;
-        if missing.contains(Consent::CommandDriver) {
-            if let Some(command) = &mut service.command {
-                command.folder = NO_PROGRAMS.into();
-            }
+        if missing.contains(Consent::CommandDriver)
+            && let Some(command) = &mut service.command
+        {
+            command.folder = NO_PROGRAMS.into();
         }
         if missing.contains(Consent::Hooks) {
             service.hook.clear();
@@ -77,10 +77,10 @@ impl ServiceSettings {
         if missing.contains(Consent::CommandProbes) {
             service.probe = None;
         }
-        if missing.contains(Consent::Outbound) {
-            if let Some(vm) = &mut service.vm {
-                vm.outbound = false;
-            }
+        if missing.contains(Consent::Outbound)
+            && let Some(vm) = &mut service.vm
+        {
+            vm.outbound = false;
         }
         Some(format!("the service needs {missing}, which {} does not allow: {}", node.name, missing.remedy()))
     }

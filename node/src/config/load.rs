@@ -139,13 +139,13 @@ fn check(config: &Config) -> Result<(), String> {
                 .to_owned(),
         );
     }
-    if let Some(granted) = config.own().and_then(|own| sustain_gossip::entry_ports(&own.domain)) {
-        if let Some(port) = config.public_entry.difference(&granted).next() {
-            return Err(format!(
-                "`public-entry` has port {port}, which the other nodes refuse; to add it, remove this node and invite \
+    if let Some(granted) = config.own().and_then(|own| sustain_gossip::entry_ports(&own.domain))
+        && let Some(port) = config.public_entry.difference(&granted).next()
+    {
+        return Err(format!(
+            "`public-entry` has port {port}, which the other nodes refuse; to add it, remove this node and invite \
                  it again"
-            ));
-        }
+        ));
     }
     super::addresses::check(config)?;
     config.overlay.check()?;

@@ -187,7 +187,7 @@ impl Syntax {
     /// Writes `value` in the largest unit that represents it exactly.
     fn write(&self, value: u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut units = self.output_units.iter().filter_map(|name| Some((*name, (self.unit)(name)?)));
-        let (name, factor) = units.find(|(_, factor)| value % factor == 0).unwrap_or(("", 1));
+        let (name, factor) = units.find(|(_, factor)| value.is_multiple_of(*factor)).unwrap_or(("", 1));
         write!(f, "{}{name}", value / factor)
     }
 }

@@ -76,10 +76,8 @@ pub(super) fn record(key_file: &Path, directories: [&Path; 2]) {
     let before = fs::read(&record).ok();
     let Ok(bytes) = serde_json::to_vec(&points) else { return };
     let is_needed = before.map_or(!points.is_empty(), |before| before != bytes);
-    if is_needed {
-        if let Err(error) = replace_file(&record, &bytes) {
-            tracing::warn!(file = %record.display(), %error, "cannot record the mount points of the node's disks");
-        }
+    if is_needed && let Err(error) = replace_file(&record, &bytes) {
+        tracing::warn!(file = %record.display(), %error, "cannot record the mount points of the node's disks");
     }
 }
 

@@ -14,27 +14,12 @@ pub struct NotText {
 /// # Errors
 /// If the bytes are not text. The error does not contain them, because they may be secret.
 pub fn decode_text(bytes: &[u8]) -> Result<String, NotText> {
-    let (text, is_whole) = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => {
-            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-            (valid.to_owned(), valid.len() == bytes.len())
-        }
-    };
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
-    match text.find('\0').or((!is_whole).then_some(text.len())) {
+    match text.find(|found| found == '\0' || (is_malformed && found == char::REPLACEMENT_CHARACTER)) {
         Some(end) => Err(NotText { line: text[..end].matches('\n').count() + 1 }),
         None => Ok(text),
     }
-}
-
-/// Returns the valid prefix, and whether it is the whole text.
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> (String, bool) {
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-    let text: String = char::decode_utf16(units).map_while(Result::ok).collect();
-    let is_whole = text.encode_utf16().count() * 2 == bytes.len();
-    (text, is_whole)
 }
 
 #[cfg(test)]

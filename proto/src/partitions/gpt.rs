@@ -36,7 +36,7 @@ fn table_at<E>(
     header[16..20].fill(0);
     let is_valid = header.starts_with(b"EFI PART")
         && (HEADER_BYTES_MIN..=header.len()).contains(&header_bytes)
-        && u64::from(crc32(&header[..header_bytes])) == checksum
+        && u64::from(crc32fast::hash(&header[..header_bytes])) == checksum
         && number(&header[24..32]) == sector;
     let entry_bytes = number(&header[84..88]);
     let array_bytes = number(&header[80..84]) * entry_bytes;
@@ -44,7 +44,8 @@ fn table_at<E>(
         return Ok(None);
     }
     let array = disk.range(number(&header[72..80]).saturating_mul(sector_bytes), array_bytes as usize)?;
-    let Some(array) = array.filter(|array| u64::from(crc32(array)) == number(&header[88..92])) else {
+    let Some(array) = array.filter(|array| u64::from(crc32fast::hash(array)) == number(&header[88..92]))
+    else {
         return Ok(None);
     };
     let entries = (1..).zip(array.chunks_exact(entry_bytes as usize)).take(PARTITIONS_MAX);
@@ -66,10 +67,4 @@ fn partition(position: u32, entry: &[u8], sector_bytes: u64) -> Option<Partition
     let bytes = end.checked_sub(offset).filter(|bytes| *bytes > 0)?;
     let is_active = number(&entry[48..56]) & LEGACY_BIOS_BOOTABLE != 0;
     Some(Partition { number: position, offset, bytes, purpose, is_active })
-}
-
-/// The CRC-32 of IEEE 802.3.
-pub(super) fn crc32(bytes: &[u8]) -> u32 {
-    let shift = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0xedb8_8320);
-    !bytes.iter().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
 }

@@ -39,12 +39,12 @@ impl Entry {
 /// Reads a boot record; `None` if the sector is something else.
 pub(super) fn entries_at<E>(disk: &mut Disk<'_, '_, E>, offset: u64) -> Result<Option<Vec<Entry>>, E> {
     let Some(sector) = disk.range(offset, SECTOR_BYTES as usize)? else { return Ok(None) };
-    let entries = sector[ENTRIES_AT..].chunks_exact(16);
+    let entries = sector[ENTRIES_AT..].as_chunks::<16>().0.iter();
     // The boot sector of a file system has the same signature, but code or text in place of the flags.
     if !sector.ends_with(&[0x55, 0xaa]) || entries.clone().any(|entry| entry[0] & 0x7f != 0) {
         return Ok(None);
     }
-    let entry = |entry: &[u8]| Entry {
+    let entry = |entry: &[u8; 16]| Entry {
         is_active: entry[0] != 0,
         kind: entry[4],
         offset: number(&entry[8..12]) * SECTOR_BYTES,

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::gpt::crc32;
 use super::*;
 
 const SECTORS: usize = 64;
@@ -59,19 +58,14 @@ fn gpt_disk(ranges: &[(u64, u64)], edit: impl Fn(&mut [u8])) -> Vec<u8> {
         put(&mut header, 0, b"EFI PART\0\0\x01\0\x5c");
         put(&mut header, 24, &(sector as u64).to_le_bytes());
         put(&mut header, 72, &(array_sector as u64).to_le_bytes());
-        put(&mut header, 80, &[4, 128, crc32(&array)].map(u32::to_le_bytes).concat());
+        put(&mut header, 80, &[4, 128, crc32fast::hash(&array)].map(u32::to_le_bytes).concat());
         edit(&mut header);
-        let checksum = crc32(&header);
+        let checksum = crc32fast::hash(&header);
         put(&mut header, 16, &checksum.to_le_bytes());
         put(&mut disk, sector * 512, &header);
         put(&mut disk, array_sector * 512, &array);
     }
     disk
-}
-
-#[test]
-fn the_checksum_has_the_standard_check_value() {
-    assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn manifests() -> impl Strategy<Value = VersionedManifest> {
 
 fn listed(number: u64, live_bytes: u64) -> ListedPack {
     let pack = PackRef { id: PackId::from_bytes([number as u8; 32]), bytes: limits::PACK_BYTES_MAX };
-    ListedPack { number, pack, live_bytes, is_full: number % 2 == 0 }
+    ListedPack { number, pack, live_bytes, is_full: number.is_multiple_of(2) }
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl SealKey {
     pub fn peek(&self, nonce: [u8; NONCE_BYTES], mut tag: [u8; TAG_BYTES], offset: u32, part: &mut [u8]) {
         let mut key = [0; 32];
         // The first two blocks yield the key of the authenticator.
-        for (counter, half) in (2_u32..).zip(key.chunks_exact_mut(8)) {
+        for (counter, half) in (2_u32..).zip(key.as_chunks_mut::<8>().0) {
             let mut block = aes::Block::default();
             block[..4].copy_from_slice(&counter.to_le_bytes());
             block[4..].copy_from_slice(&nonce);

@@ -267,4 +267,4 @@ pub(crate) fn example(
     Ok(segment)
 }
 
-const _: () = assert!(COPY_BYTES as u64 % GROUP_BYTES == 0);
+const _: () = assert!((COPY_BYTES as u64).is_multiple_of(GROUP_BYTES));

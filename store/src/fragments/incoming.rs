@@ -59,10 +59,10 @@ impl Part {
     /// Removes the file.
     pub(super) fn remove(&self) {
         // After a failure, a later sweep removes the file.
-        if self.inner.catalog.disk.remove(self.groups.path()).is_ok() {
-            if let Some(table) = self.inner.tables().get_mut(&self.service) {
-                table.parts.remove(&self.id);
-            }
+        if self.inner.catalog.disk.remove(self.groups.path()).is_ok()
+            && let Some(table) = self.inner.tables().get_mut(&self.service)
+        {
+            table.parts.remove(&self.id);
         }
     }
 }

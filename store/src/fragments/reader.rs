@@ -130,8 +130,8 @@ fn read_list(path: &Path, file: &dyn DiskFile, header: &Header, place: u64) -> R
     let mut bytes = vec![0; header.groups_bytes() as usize];
     file.read_at(header.groups_at(place), &mut bytes).map_err(|error| Fault::reading(path, error))?;
     let mut values = vec![[0; GROUP_VALUE_BYTES]; bytes.len() / GROUP_VALUE_BYTES];
-    for (value, bytes) in values.iter_mut().zip(bytes.chunks_exact(GROUP_VALUE_BYTES)) {
-        value.copy_from_slice(bytes);
+    for (value, bytes) in values.iter_mut().zip(bytes.as_chunks::<GROUP_VALUE_BYTES>().0) {
+        *value = *bytes;
     }
     let list = GroupList::check(*header.fragment.as_bytes(), header.fragment_bytes, values);
     list.map_err(|error| Fault::damaged(path, error))

@@ -206,10 +206,11 @@ impl Draft {
             builder.begin_region(&mut self.tools, region)?;
             let mut spans = Spans(ranges);
             // Each step of a key change rewrites the older snapshots too.
-            if (follows || self.tools.keeps_former_keys) && self.may_adopt_from(&old) {
-                if let Some(delta) = builder.as_delta() {
-                    spans = adopt_packs(delta, (&old, &self.twin), &region.name, &spans)?;
-                }
+            if (follows || self.tools.keeps_former_keys)
+                && self.may_adopt_from(&old)
+                && let Some(delta) = builder.as_delta()
+            {
+                spans = adopt_packs(delta, (&old, &self.twin), &region.name, &spans)?;
             }
             builder.store(&mut self.tools, region, &source, &spans)?;
         }

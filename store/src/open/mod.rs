@@ -123,10 +123,12 @@ pub(crate) fn open(dir: &Path, options: StoreOptions, format: StoreFormat) -> Re
     overlay.freeze();
     let keys = Arc::new(Keys::new(ring, note.own.then(|| (disk.clone(), layout.clone())), note.on_disk));
     // No snapshot of such services keeps an older cluster secret in use, so it may be forgotten before the next write.
-    if node && note.is_older && !defined.is_empty() {
-        if let Err(error) = keys.note_given_key(&disk, &layout) {
-            tracing::warn!(%error, "cannot update the key note yet");
-        }
+    if node
+        && note.is_older
+        && !defined.is_empty()
+        && let Err(error) = keys.note_given_key(&disk, &layout)
+    {
+        tracing::warn!(%error, "cannot update the key note yet");
     }
     let pack_store = PackStore::new(disk, layout, keys, zstd_level);
     let catalog = Arc::new(Catalog::new(pack_store, journal, state, registration, report.bad.clone()));

@@ -232,10 +232,10 @@ impl Tree {
         let leaves = span(level - 1) / WIDTH;
         for (slot, child) in self.node(&of.node, level)?.children() {
             let below = number * WIDTH + u64::from(slot);
-            if (below + 1) * leaves > from {
-                if let Some(found) = self.next_below(&child, (level - 1, below), from)? {
-                    return Ok(Some(found));
-                }
+            if (below + 1) * leaves > from
+                && let Some(found) = self.next_below(&child, (level - 1, below), from)?
+            {
+                return Ok(Some(found));
             }
         }
         Ok(None)

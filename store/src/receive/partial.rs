@@ -125,13 +125,13 @@ impl Lacking<'_> {
             // A restore lists the leaves in advance, and waits for everything else.
             Later::Packs => (&[][..], Some(1)),
         };
-        if let Some((tree, root)) = view.tree().and_then(|tree| Some((tree, tree.root()?))) {
-            if lacking.require(tree, &root)? {
-                for (slot, child) in tree.node(&root, ROOT_LEVEL)?.children() {
-                    let name = tree.base.manifest.regions.get(usize::from(slot)).map(|region| &region.name);
-                    if name.is_some_and(|name| view.count(name) > 0 && !lazy.contains(name)) {
-                        lacking.below(tree, (&child.node, REGION_LEVEL), lowest)?;
-                    }
+        if let Some((tree, root)) = view.tree().and_then(|tree| Some((tree, tree.root()?)))
+            && lacking.require(tree, &root)?
+        {
+            for (slot, child) in tree.node(&root, ROOT_LEVEL)?.children() {
+                let name = tree.base.manifest.regions.get(usize::from(slot)).map(|region| &region.name);
+                if name.is_some_and(|name| view.count(name) > 0 && !lazy.contains(name)) {
+                    lacking.below(tree, (&child.node, REGION_LEVEL), lowest)?;
                 }
             }
         }

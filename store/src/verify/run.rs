@@ -142,7 +142,7 @@ impl<'a> Run<'a> {
             started,
         };
         run.known_before(&listed);
-        run.pin = Some(pin).filter(|_| options.depth == Depth::Contents);
+        run.pin = (options.depth == Depth::Contents).then_some(pin);
         Ok(run)
     }
 

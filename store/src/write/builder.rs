@@ -113,10 +113,10 @@ impl Builder {
     /// the caller must store the last position of the shorter one.
     pub(crate) fn begin_region(&mut self, tools: &mut Tools, region: &Region) -> Result<(), PushError> {
         let entries_max = if self.may_fold { DELTA_CHUNKS_MAX } else { u64::MAX };
-        if let Writer::Delta(delta) = &mut self.writer {
-            if !delta.begin_region(region, entries_max)? {
-                self.fold(tools)?;
-            }
+        if let Writer::Delta(delta) = &mut self.writer
+            && !delta.begin_region(region, entries_max)?
+        {
+            self.fold(tools)?;
         }
         self.regions.push(region.clone());
         Ok(())

@@ -429,10 +429,10 @@ impl DeltaSink<'_> {
     /// Returns where another region stores a page with this mark. Without one, the caller must store it as `page`.
     fn share_or_own(&self, mark: PageMark, page: SharedPage, region: u8) -> Option<SharedPage> {
         let found = self.marks.owners.lock().find(mark);
-        if let Some(owner) = found.filter(|owner| owner.region != region) {
-            if owner.delta == self.delta || self.parent.can_share(owner.page) {
-                return Some(owner.page);
-            }
+        if let Some(owner) = found.filter(|owner| owner.region != region)
+            && (owner.delta == self.delta || self.parent.can_share(owner.page))
+        {
+            return Some(owner.page);
         }
         self.marks.owners.lock().insert(mark, Owner { page, region, delta: self.delta });
         None

@@ -273,7 +273,7 @@ fn long_a_new_store_is_recognised_after_any_power_cut() {
 }
 
 fn either(number: u64) -> StoreFormat {
-    if number % 2 == 0 { StoreFormat::V2 } else { StoreFormat::V1 }
+    if number.is_multiple_of(2) { StoreFormat::V2 } else { StoreFormat::V1 }
 }
 
 fn cut_power_in_a_new_store(seeds_per_call: u64) {

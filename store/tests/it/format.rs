@@ -237,10 +237,7 @@ fn the_documented_examples_match_the_written_bytes() {
         if writes() {
             document.replace_range(place, &example);
         } else {
-            assert!(
-                document[place.clone()] == example,
-                "{name} is now\n{example}\n(`make fixture` writes it)"
-            );
+            assert!(document[place] == example, "{name} is now\n{example}\n(`make fixture` writes it)");
         }
     }
     if writes() {

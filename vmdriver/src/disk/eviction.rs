@@ -112,7 +112,7 @@ mod tests {
                 chosen.extend(sweep.choose(DISK_BYTES, &unsaved, wanted_bytes, occupied).unwrap().ranges);
             }
             prop_assert_eq!(chunks(&chosen), &chunks(&data) - &chunks(&unsaved));
-            let is_boundary = |offset: u64| offset % CHUNK == 0 || offset == DISK_BYTES;
+            let is_boundary = |offset: u64| offset.is_multiple_of(CHUNK) || offset == DISK_BYTES;
             prop_assert!(chosen.iter().all(|range| is_boundary(range.start) && is_boundary(range.end)));
         }
     }

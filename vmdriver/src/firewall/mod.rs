@@ -222,11 +222,11 @@ impl Destinations {
             (self.routes, self.read_at) = (read.ok(), Some(Instant::now()));
         }
         let verdict = judge(frame, reach, self.routes.as_ref());
-        if let Verdict::Deny(to, place @ (Place::Host | Place::Lan)) = verdict {
-            if self.logged.insert(place) {
-                let needs = if place == Place::Host { "outbound-host" } else { "outbound-lan" };
-                tracing::info!(%service, %to, needs, "dropping the guest's packets to such addresses");
-            }
+        if let Verdict::Deny(to, place @ (Place::Host | Place::Lan)) = verdict
+            && self.logged.insert(place)
+        {
+            let needs = if place == Place::Host { "outbound-host" } else { "outbound-lan" };
+            tracing::info!(%service, %to, needs, "dropping the guest's packets to such addresses");
         }
         verdict == Verdict::Pass
     }

@@ -59,7 +59,7 @@ fn of_iso(file: &File) -> io::Result<BootSupport> {
     let catalog =
         read_up_to(file, little_endian(&record, 71, 4) * ISO_BLOCK_BYTES, ISO_BLOCK_BYTES as usize)?;
     let mut platform = None;
-    for entry in catalog.chunks_exact(32) {
+    for entry in catalog.as_chunks::<32>().0 {
         match (entry[0], platform) {
             // The validation entry and section headers give the platform of the entries after them.
             (0x01 | 0x90 | 0x91, _) => platform = Some(entry[1]),

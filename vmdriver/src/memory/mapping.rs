@@ -34,12 +34,10 @@ impl Mapping {
     /// Whether the memory at this offset equals `bytes`.
     #[expect(clippy::disallowed_methods, reason = "memory is compared in place, not decoded")]
     pub(crate) fn equals(&self, offset: usize, bytes: &[u8]) -> io::Result<bool> {
-        let pairs = self.words(offset, bytes.len())?.iter().zip(bytes.chunks_exact(WORD_BYTES));
+        let pairs = self.words(offset, bytes.len())?.iter().zip(bytes.as_chunks().0);
         // Nearly all pages are equal, so a branch-free loop is faster than an early exit.
         let difference = pairs.fold(0, |difference, (word, bytes)| {
-            let mut expected = [0; WORD_BYTES];
-            expected.copy_from_slice(bytes);
-            difference | (word.load(Ordering::Relaxed) ^ u64::from_ne_bytes(expected))
+            difference | (word.load(Ordering::Relaxed) ^ u64::from_ne_bytes(*bytes))
         });
         Ok(difference == 0)
     }
@@ -47,9 +45,8 @@ impl Mapping {
     /// Fills the buffer from this offset.
     #[expect(clippy::disallowed_methods, reason = "memory is copied, not encoded")]
     pub(crate) fn read(&self, offset: usize, buffer: &mut [u8]) -> io::Result<()> {
-        for (word, bytes) in self.words(offset, buffer.len())?.iter().zip(buffer.chunks_exact_mut(WORD_BYTES))
-        {
-            bytes.copy_from_slice(&word.load(Ordering::Relaxed).to_ne_bytes());
+        for (word, bytes) in self.words(offset, buffer.len())?.iter().zip(buffer.as_chunks_mut().0) {
+            *bytes = word.load(Ordering::Relaxed).to_ne_bytes();
         }
         Ok(())
     }
@@ -66,7 +63,7 @@ impl Mapping {
         let all = unsafe {
             std::slice::from_raw_parts(self.0.as_ptr().cast::<AtomicU64>(), self.0.len() / WORD_BYTES)
         };
-        let is_aligned = offset % WORD_BYTES == 0 && bytes % WORD_BYTES == 0;
+        let is_aligned = offset.is_multiple_of(WORD_BYTES) && bytes.is_multiple_of(WORD_BYTES);
         let words = all.get(offset / WORD_BYTES..).and_then(|rest| rest.get(..bytes / WORD_BYTES));
         words.filter(|_| is_aligned).ok_or_else(|| io::ErrorKind::InvalidInput.into())
     }

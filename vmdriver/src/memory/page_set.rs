@@ -27,7 +27,7 @@ impl PageSet {
     /// An empty set for a memory of this size.
     pub(crate) fn empty(bytes: u64) -> Self {
         assert!(
-            bytes % CHUNK_BYTES == 0,
+            bytes.is_multiple_of(CHUNK_BYTES),
             "a memory size of {bytes} bytes is not a multiple of the chunk size"
         );
         Self { blocks: BTreeMap::new(), pages: bytes / PAGE_BYTES }

@@ -173,10 +173,11 @@ impl BootFiles {
     /// Removes a file, also from later snapshots.
     pub(crate) fn remove(&mut self, file: BootFile) {
         let was_served = self.served_iso.take_if(|_| file == BootFile::Iso).is_some();
-        if self.files.remove(&file) && !was_served {
-            if let Err(error) = fs::remove_file(self.path(file)) {
-                tracing::warn!(%error, file = file.name(), "cannot remove a boot file");
-            }
+        if self.files.remove(&file)
+            && !was_served
+            && let Err(error) = fs::remove_file(self.path(file))
+        {
+            tracing::warn!(%error, file = file.name(), "cannot remove a boot file");
         }
     }
 

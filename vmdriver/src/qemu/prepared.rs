@@ -162,10 +162,10 @@ impl Restore {
             None => (None, saved, ResumeTimings::default()),
         };
         self.chassis.gateway().into_iter().filter(|_| running.is_none()).for_each(Gateway::power_off);
-        if description.is_cut {
-            if let Some(gateway) = self.chassis.gateway() {
-                gateway.quietly(Router::forbid_replay);
-            }
+        if description.is_cut
+            && let Some(gateway) = self.chassis.gateway()
+        {
+            gateway.quietly(Router::forbid_replay);
         }
         self.launched = None;
         self.chassis.disk.iter().for_each(Disk::prefetch);

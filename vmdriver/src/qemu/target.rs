@@ -116,7 +116,7 @@ impl Target {
             }
         };
         self.opened.insert(name.to_owned());
-        Ok(Some(file).filter(|_| !(name == REGION_RAM && self.is_ram_loaded)))
+        if name == REGION_RAM && self.is_ram_loaded { Ok(None) } else { Ok(Some(file)) }
     }
 
     pub(crate) fn abandon(&mut self) {

@@ -186,7 +186,7 @@ impl MachineSpec {
         let max = limits::MEMORY_BYTES_MAX;
         let min = limits::MEMORY_BYTES_MIN;
         let found = self.memory_bytes;
-        if found < min || found > max || found % limits::MEMORY_BYTES_STEP != 0 {
+        if found < min || found > max || !found.is_multiple_of(limits::MEMORY_BYTES_STEP) {
             return Err(SpecError::Memory { found, min, max });
         }
         if self.cpus == 0 || self.cpus > limits::CPUS_MAX {

@@ -48,10 +48,10 @@ impl Drop for SocketServer {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::SeqCst);
         // Wake the accepting thread.
-        if unix_socket::connect(&self.socket).is_ok() {
-            if let Some(thread) = self.thread.take() {
-                let _ = thread.join();
-            }
+        if unix_socket::connect(&self.socket).is_ok()
+            && let Some(thread) = self.thread.take()
+        {
+            let _ = thread.join();
         }
         let _ = fs::remove_file(&self.socket);
     }

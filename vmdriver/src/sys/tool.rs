@@ -19,11 +19,12 @@ pub fn tool_confinement(program: &str) -> Confinement {
     }
     let line = [program.into(), "--help".into()];
     let probe = |confinement| run_with_input(&line, File::open("/dev/null")?, confinement, PROBE_TIMEOUT);
-    if let Err(error) = probe(Some(Confinement::of_program(program))) {
-        if error.kind() != io::ErrorKind::TimedOut && probe(None).is_ok() {
-            tracing::warn!(program, %error, "this program fails under Landlock, so it can reach its user's files");
-            confinement.has_landlock = false;
-        }
+    if let Err(error) = probe(Some(Confinement::of_program(program)))
+        && error.kind() != io::ErrorKind::TimedOut
+        && probe(None).is_ok()
+    {
+        tracing::warn!(program, %error, "this program fails under Landlock, so it can reach its user's files");
+        confinement.has_landlock = false;
     }
     confinement
 }

@@ -30,7 +30,7 @@ fn slot(writer: u64, slot: u64) -> u64 {
 
 fn filled(number: u64) -> Vec<u8> {
     // Some writes are zeroing requests.
-    if number % 7 == 0 {
+    if number.is_multiple_of(7) {
         vec![0; SLOT_BYTES as usize]
     } else {
         number.to_le_bytes().repeat(SLOT_BYTES as usize / 8)

@@ -86,7 +86,7 @@ impl BlockSource for Sparse {
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        buffer.fill(u8::from(chunk % SPACING == 0));
+        buffer.fill(u8::from(chunk.is_multiple_of(SPACING)));
         Ok(ChunkContent::Data)
     }
 

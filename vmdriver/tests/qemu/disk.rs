@@ -91,10 +91,12 @@ pub(crate) fn number_in_memory(ram: &[u8]) -> u64 {
     let marker = MARKER.map(|byte| byte ^ 0x55);
     // The marker is word-aligned.
     let found =
-        ram.chunks_exact(8).enumerate().filter(|(_, word)| **word == marker[..8]).filter_map(|(at, _)| {
-            let rest = ram.get(at * 8 + 8..at * 8 + 24)?;
-            (rest[..8] == marker[8..]).then(|| u64::from_le_bytes(rest[8..].try_into().unwrap()))
-        });
+        ram.as_chunks::<8>().0.iter().enumerate().filter(|(_, word)| **word == marker[..8]).filter_map(
+            |(at, _)| {
+                let rest = ram.get(at * 8 + 8..at * 8 + 24)?;
+                (rest[..8] == marker[8..]).then(|| u64::from_le_bytes(rest[8..].try_into().unwrap()))
+            },
+        );
     found.max().expect("the counter is in guest memory")
 }
 

@@ -85,14 +85,14 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
     let client = selection.client()?;
     let current = node_settings(selection)?;
     let location = location(args, current.as_ref().map(|current| &current.location))?;
-    if let Some(file) = &args.recovery_to {
-        if std::path::absolute(file).is_ok_and(|file| file.starts_with(&location.url)) {
-            return Err(Failure::new(
-                exit::USAGE,
-                "the recovery file must not be inside the archive that it decrypts",
-            )
-            .with_hint("name a file on another disk, such as a USB stick"));
-        }
+    if let Some(file) = &args.recovery_to
+        && std::path::absolute(file).is_ok_and(|file| file.starts_with(&location.url))
+    {
+        return Err(Failure::new(
+            exit::USAGE,
+            "the recovery file must not be inside the archive that it decrypts",
+        )
+        .with_hint("name a file on another disk, such as a USB stick"));
     }
     let mut settings = current.unwrap_or_else(|| ArchiveSettings::new(location.clone()));
     settings.location = location;

@@ -56,11 +56,11 @@ pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> 
         return Err(Failure::new(exit::NOT_FOUND, "the archive has no snapshot")
             .with_hint("`snapctl status` shows the progress of the first upload"));
     }
-    if args.location.is_none() && !args.access.names_server() {
-        if let Err(failure) = selection.client()?.post(routes::SET_ARCHIVE_DAMAGE, &report.damaged_services) {
-            output
-                .message(&format!("warning: the node's status will not show this result: {}", failure.error));
-        }
+    if args.location.is_none()
+        && !args.access.names_server()
+        && let Err(failure) = selection.client()?.post(routes::SET_ARCHIVE_DAMAGE, &report.damaged_services)
+    {
+        output.message(&format!("warning: the node's status will not show this result: {}", failure.error));
     }
     output.result(&report, describe)?;
     if report.damaged_objects.is_empty() {

@@ -143,10 +143,10 @@ pub(crate) fn write_recovery_file(
         Failure::new(exit::PARTIAL, what)
     })?;
     let client = Client::new(settings.admin_socket.clone());
-    if client.is_listening() {
-        if let Err(failure) = client.post(routes::CHECK_EXPORT, &()) {
-            output.message(&format!("note: the other nodes learn of this export later: {}", failure.error));
-        }
+    if client.is_listening()
+        && let Err(failure) = client.post(routes::CHECK_EXPORT, &())
+    {
+        output.message(&format!("note: the other nodes learn of this export later: {}", failure.error));
     }
     Ok(Export { cluster: settings.cluster, missing })
 }

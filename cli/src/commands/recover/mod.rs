@@ -155,16 +155,13 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
             _ => recover(&args, &file, &Source::Archive(plan, download), output),
         };
     }
-    if let Some(archive) = args.from.canonicalize().ok().as_deref().and_then(Path::parent) {
-        if is_archive_folder(archive)?
-            && args.from.join("manifests").is_dir()
-            && !args.from.join("keys").exists()
-        {
-            let what = format!("{} is only one service of an archive", args.from.display());
-            return Err(
-                Failure::new(exit::USAGE, what).with_hint(format!("use --from {}", quoted_path(archive)))
-            );
-        }
+    if let Some(archive) = args.from.canonicalize().ok().as_deref().and_then(Path::parent)
+        && is_archive_folder(archive)?
+        && args.from.join("manifests").is_dir()
+        && !args.from.join("keys").exists()
+    {
+        let what = format!("{} is only one service of an archive", args.from.display());
+        return Err(Failure::new(exit::USAGE, what).with_hint(format!("use --from {}", quoted_path(archive))));
     }
     let store = copy::find_store(&args.from)?;
     if !args.snapshot.is_empty() {

@@ -155,10 +155,10 @@ struct Created {
 impl CreateArgs {
     /// Prints the advice on settings that the node has accepted.
     fn advise(&self, spec: &ServiceSpec, node: &NodeReport, output: &Output) {
-        if spec.settings().is_sync() {
-            if let Some(warning) = small_cluster_warning(node.peers.len() + 1) {
-                output.message(&format!("warning: {warning}"));
-            }
+        if spec.settings().is_sync()
+            && let Some(warning) = small_cluster_warning(node.peers.len() + 1)
+        {
+            output.message(&format!("warning: {warning}"));
         }
         if self.spec.cpu.is_none() {
             super::cpu::suggest(spec, output);

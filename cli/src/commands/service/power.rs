@@ -228,10 +228,8 @@ fn take_over(
             Failure::new(exit::BUSY, message).with_hint(format!("`snapctl move {service} NODE` moves it"))
         );
     }
-    if accept_data_loss {
-        if let Some(fallback) = report.and_then(|report| report.fallback) {
-            output.message(&format!("warning: {fallback}"));
-        }
+    if accept_data_loss && let Some(fallback) = report.and_then(|report| report.fallback) {
+        output.message(&format!("warning: {fallback}"));
     }
     let consequences = [
         cold_boot.then(|| format!("{service} loses its memory, as in a power cut")),

@@ -325,10 +325,11 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     (call.force, call.dry_run) = (args.force, true);
     call.accept_data_loss = args.accept_data_loss;
     let mut changed = client.post(routes::SET_SERVICE, &call)?;
-    if let Some(size) = call.spec.hardware.disk_size {
-        if call.spec.options.compose && !hardware.is_empty() {
-            super::large_disk::check_growth(&client, name, size.get(), selection, output)?;
-        }
+    if let Some(size) = call.spec.hardware.disk_size
+        && call.spec.options.compose
+        && !hardware.is_empty()
+    {
+        super::large_disk::check_growth(&client, name, size.get(), selection, output)?;
     }
     let announced = super::forecast::announce(&changed.warnings, output);
     let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());

@@ -326,7 +326,8 @@ impl Trial<'_> {
             self.bed.snapctl(pc, &format!("export {SERVICE}@{pin} --to {}", image.display()), PATIENCE)?;
             let disk = std::fs::read(image).unwrap();
             // An odd number may be only in the pin's memory.
-            let is_lost = |number: &&usize| **number % 2 == 0 && disk[fake_vm::offset_of(**number)] == 0;
+            let is_lost =
+                |number: &&usize| (**number).is_multiple_of(2) && disk[fake_vm::offset_of(**number)] == 0;
             let lost: Vec<_> = undone.iter().filter(is_lost).collect();
             ensure(lost.is_empty(), || format!("{pin} on {} lacks the undone writes {lost:?}", name(pc)))?;
         }

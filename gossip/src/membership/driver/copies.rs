@@ -177,7 +177,7 @@ async fn ask(endpoint: Endpoint, config: ClientConfig, address: Address) -> Opti
         return None;
     }
     let (_removal, tags) = postcard::take_from_bytes::<Fact>(&close.reason).ok()?;
-    Some(tags.chunks_exact(TAG_BYTES).filter_map(|tag| tag.try_into().ok()).collect())
+    Some(tags.as_chunks::<TAG_BYTES>().0.iter().copied().collect())
 }
 
 #[cfg(test)]

@@ -113,11 +113,11 @@ impl Registry {
 
     /// Logs the first connection attempt of a removed node, which may retry indefinitely.
     pub(crate) fn log_removed_caller(&self, node: NodeId) {
-        if let Some(removed) = self.removed(&node) {
-            if self.logged_callers.lock().insert(node) {
-                let name = removed.name.unwrap_or_default();
-                tracing::info!(node = %node.short(), name, "refused a connection from a removed node");
-            }
+        if let Some(removed) = self.removed(&node)
+            && self.logged_callers.lock().insert(node)
+        {
+            let name = removed.name.unwrap_or_default();
+            tracing::info!(node = %node.short(), name, "refused a connection from a removed node");
         }
     }
 
@@ -294,10 +294,8 @@ pub(crate) async fn apply(membership: &Arc<Membership>) -> Result<(), Membership
     for neighbour in membership.neighbours() {
         membership.net.send(neighbour, membership.registry.summary(false));
     }
-    if !is_member {
-        if let Some(removed) = membership.registry.removed(&membership.net.id) {
-            membership.observer.removed(removed);
-        }
+    if !is_member && let Some(removed) = membership.registry.removed(&membership.net.id) {
+        membership.observer.removed(removed);
     }
     Ok(())
 }

@@ -234,10 +234,10 @@ impl Roster {
     /// Adds a valid fact. Returns whether that has changed anything.
     fn add(&mut self, fact: Fact) -> Result<bool, RosterError> {
         self.check_capacity(&fact)?;
-        if let Fact::Removal(removal) = &fact {
-            if self.confirms_removal(&fact) {
-                self.facts.forget_removal(&removal.body.node);
-            }
+        if let Fact::Removal(removal) = &fact
+            && self.confirms_removal(&fact)
+        {
+            self.facts.forget_removal(&removal.body.node);
         }
         Ok(self.facts.add(fact))
     }
@@ -324,10 +324,10 @@ impl Roster {
         // A removal is valid only if it names known nodes, and only the restricted one may have admitted them.
         let known = closure(BTreeSet::from([self.me()]), &changed.facts, changed.may_admit(), |_| true);
         for removal in self.facts.removals() {
-            if !known.contains(&removal.node) {
-                if let Some(details) = self.details(&removal.node) {
-                    changed.vouch(removal.node, details.clone())?;
-                }
+            if !known.contains(&removal.node)
+                && let Some(details) = self.details(&removal.node)
+            {
+                changed.vouch(removal.node, details.clone())?;
             }
             if removal.by == node {
                 let own = Removal { node: removal.node, by: self.me() };

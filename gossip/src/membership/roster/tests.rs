@@ -124,7 +124,7 @@ fn removing_a_stolen_key_voids_its_later_admissions_but_not_earlier_ones() {
     let (stolen, member) = (all[0].me(), all[3].me());
     all[1].remove(stolen).unwrap();
     let late = join(&mut all[0]);
-    let accomplice = join(&mut all.iter_mut().next().unwrap().clone());
+    let accomplice = join(&mut all.first_mut().unwrap().clone());
     let late = late.me();
     // The removed node's facts spread through a node that has not heard of the removal yet.
     pull(&mut all, 2, 0);

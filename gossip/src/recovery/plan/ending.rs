@@ -162,11 +162,11 @@ impl PieceState {
                 _ => self.free.insert(at, group..group + 1),
             }
             let next = self.free.get(at + 1).cloned();
-            if let (Some(run), Some(next)) = (self.free.get_mut(at), next) {
-                if run.end == next.start {
-                    run.end = next.end;
-                    self.free.remove(at + 1);
-                }
+            if let (Some(run), Some(next)) = (self.free.get_mut(at), next)
+                && run.end == next.start
+            {
+                run.end = next.end;
+                self.free.remove(at + 1);
             }
         }
     }

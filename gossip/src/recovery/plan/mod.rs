@@ -256,11 +256,11 @@ impl Plan {
 
     /// Records that a complete piece is durably stored.
     pub(crate) fn kept(&mut self, piece: Piece) {
-        if let Some(state) = self.pieces.get_mut(&piece) {
-            if state.stage != Stage::Stored {
-                state.stage = Stage::Stored;
-                self.unfinished -= 1;
-            }
+        if let Some(state) = self.pieces.get_mut(&piece)
+            && state.stage != Stage::Stored
+        {
+            state.stage = Stage::Stored;
+            self.unfinished -= 1;
         }
         self.begun.retain(|begun| *begun != piece);
     }

@@ -139,11 +139,11 @@ impl Schedule {
         if let Some(placed) = self.rounds.get_mut(&round) {
             placed.jobs.remove(&(pack, index));
         }
-        if let Some(work) = self.works.get_mut(&pack) {
-            if work.fetching.get(&index) == Some(&round) {
-                work.fetching.remove(&index);
-                work.late.remove(&index);
-            }
+        if let Some(work) = self.works.get_mut(&pack)
+            && work.fetching.get(&index) == Some(&round)
+        {
+            work.fetching.remove(&index);
+            work.late.remove(&index);
         }
     }
 

@@ -273,7 +273,7 @@ impl Replicator {
             let branch = catalog.line();
             let replaced = match self.branches.put(&catalog) {
                 Put::Accepted { replaced } => replaced,
-                Put::Covered { .. } => vec![branch.clone()],
+                Put::Covered { .. } => vec![branch],
                 Put::Known | Put::TooMany => Vec::new(),
             };
             for Branch { service, term } in replaced {

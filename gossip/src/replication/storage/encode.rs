@@ -37,11 +37,11 @@ impl ReplicaStore {
     fn encode_fragment(&self, part: &Part, sheet: StoredSheet, index: u8) -> Result<(), ReplicaStoreError> {
         let pack = sheet.sheet.pack;
         let whole = Part { pack: pack.id, which: Which::Whole };
-        if let Some(receiver) = self.incoming(&whole).filter(|_| !self.store.has_pack(&pack.id)) {
-            if let Kind::Pack(receiver) = &receiver.kind {
-                // The pack is received but not yet synced; it was about to be.
-                self.store.keep_received(std::slice::from_ref(receiver))?;
-            }
+        if let Some(receiver) = self.incoming(&whole).filter(|_| !self.store.has_pack(&pack.id))
+            && let Kind::Pack(receiver) = &receiver.kind
+        {
+            // The pack is received but not yet synced; it was about to be.
+            self.store.keep_received(std::slice::from_ref(receiver))?;
         }
         let mut bytes = Vec::with_capacity(sheet.sheet.cut.fragment_bytes(pack.bytes) as usize);
         self.store.make_fragments(&sheet.sheet, &[index], Pace::Behind, &mut |_, made| {

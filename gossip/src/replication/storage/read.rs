@@ -130,11 +130,11 @@ impl ReplicaStore {
             let is_good = list.as_ref().is_none_or(|list| groups_are_valid(list, at, buffer));
             if is_good { Ok(()) } else { Err(ReplicaStoreError::Damaged { part: *part }) }
         });
-        if let Err(ReplicaStoreError::Damaged { .. }) = &outcome {
-            if let Err(error) = self.quarantine_pack(part) {
-                let error = error_chain(&error);
-                tracing::warn!(pack = %pack.id, error, "could not quarantine a damaged pack");
-            }
+        if let Err(ReplicaStoreError::Damaged { .. }) = &outcome
+            && let Err(error) = self.quarantine_pack(part)
+        {
+            let error = error_chain(&error);
+            tracing::warn!(pack = %pack.id, error, "could not quarantine a damaged pack");
         }
         outcome.map(drop)
     }

@@ -39,11 +39,11 @@ impl ReplicaStore {
             }
             report.imported.extend(self.import_complete(service));
         }
-        if parts.is_empty() {
-            if let Err(error) = self.prune_dropped() {
-                let error = error_chain(&error);
-                tracing::debug!(error, "could not prune unneeded snapshots; will retry");
-            }
+        if parts.is_empty()
+            && let Err(error) = self.prune_dropped()
+        {
+            let error = error_chain(&error);
+            tracing::debug!(error, "could not prune unneeded snapshots; will retry");
         }
         self.finish_report(report)
     }
@@ -96,10 +96,10 @@ impl ReplicaStore {
         if let Some(appended) = self.appended.lock().get(part) {
             return Ok(Some(appended.clone()));
         }
-        if let Some(receiver) = self.incoming(part) {
-            if let Kind::Fragment(receiver) = &receiver.kind {
-                return Ok(Some(receiver.finish()?));
-            }
+        if let Some(receiver) = self.incoming(part)
+            && let Kind::Fragment(receiver) = &receiver.kind
+        {
+            return Ok(Some(receiver.finish()?));
         }
         let (service, pack) = self.listed(&part.pack).ok_or(ReplicaStoreError::Unlisted { part: *part })?;
         let is_held = pack.cut.is_some_and(|cut| {

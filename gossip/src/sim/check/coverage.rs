@@ -55,7 +55,7 @@ impl Checker for Coverage {
             Observation::Second => {
                 self.ticks += 1;
                 let is_due = self.since_ms + self.within_ms <= world.now_ms && world.net.is_connected();
-                let is_turn = self.ticks % (1 + world.nodes.len() as u64 / 50) == 0;
+                let is_turn = self.ticks.is_multiple_of(1 + world.nodes.len() as u64 / 50);
                 if is_due && is_turn && world.nodes.values().all(|node| node.replicator.is_some()) {
                     return check_coverage(world, self.old_number(world.now_ms));
                 }

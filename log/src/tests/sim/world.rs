@@ -266,10 +266,10 @@ impl World {
 
     pub(super) fn abandon(&mut self, at: usize) {
         let stream = &mut self.streams[at];
-        if !std::mem::replace(&mut stream.is_abandoned, true) {
-            if let Some(role) = &mut self.nodes[stream.from].role {
-                role.disconnected(stream.to);
-            }
+        if !std::mem::replace(&mut stream.is_abandoned, true)
+            && let Some(role) = &mut self.nodes[stream.from].role
+        {
+            role.disconnected(stream.to);
         }
     }
 

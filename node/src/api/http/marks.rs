@@ -120,7 +120,7 @@ impl FromStr for Mark {
             let node: NodeId = node.parse().ok()?;
             let nonce = u64::from_str_radix(nonce, 16).ok()?;
             let term = Term { counter: counter.parse().ok()?, node, nonce };
-            Some(Self(Held { term, seq: seq.parse().ok()? })).filter(|_| parts.next().is_none())
+            parts.next().is_none().then_some(Self(Held { term, seq: seq.parse().ok()? }))
         };
         read().ok_or("invalid mark: use the text that `mark` returned")
     }

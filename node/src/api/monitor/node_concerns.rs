@@ -71,7 +71,7 @@ fn of_other_services(state: &AdminState, assessed: &[&ServiceName]) -> Vec<Conce
     for definition in state.definitions.list() {
         let is_explained = problems.iter().any(|(service, _)| *service == definition.name);
         if definition.has_key && definition.state == State::Active && !is_explained {
-            problems.push((definition.name.clone(), "this node has not started it yet".to_owned()));
+            problems.push((definition.name, "this node has not started it yet".to_owned()));
         }
     }
     problems.retain(|(service, _)| !assessed.contains(&service));

@@ -153,10 +153,10 @@ impl Machine {
         if leadership.term != term {
             return;
         }
-        if self.watermark().is_none_or(|mark| mark.running_seq <= leadership.begun_seq()) {
-            if let Some(parent) = leadership.parent {
-                self.failures.note(parent);
-            }
+        if self.watermark().is_none_or(|mark| mark.running_seq <= leadership.begun_seq())
+            && let Some(parent) = leadership.parent
+        {
+            self.failures.note(parent);
         }
         self.penalty_until_ms = now_ms + self.config.timing.penalty_ms;
         self.effects.push(Effect::Follow { term: None });

@@ -265,10 +265,11 @@ impl Machine {
         if self.sync.mode == Mode::Bound {
             self.sync.mode = if has_tail { Mode::Leaving { seq: first_seq } } else { Mode::Asynchronous };
         }
-        if let Some(mark) = &self.watermark {
-            if mark.term == term && self.reachable.is_empty() {
-                self.snapshot_replicated(mark.running_seq);
-            }
+        if let Some(mark) = &self.watermark
+            && mark.term == term
+            && self.reachable.is_empty()
+        {
+            self.snapshot_replicated(mark.running_seq);
         }
         if !self.is_logging() && self.sync.won == Some(term) {
             self.note_logged_traffic(term);

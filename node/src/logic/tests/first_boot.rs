@@ -8,8 +8,8 @@ fn a_majority_without_snapshots_waits_for_the_node_that_may_have_them() {
     let mut cluster = Cluster::new(6);
     let holder = NODES - 1;
     // The other standbys remember the term and store nothing, like witnesses.
-    for node in 1..holder {
-        cluster.nodes[node].is_full = true;
+    for node in &mut cluster.nodes[1..holder] {
+        node.is_full = true;
     }
     cluster.run(8_000);
     cluster.kill(0);
@@ -17,8 +17,8 @@ fn a_majority_without_snapshots_waits_for_the_node_that_may_have_them() {
     cluster.run(5_000);
     cluster.nodes[0].store.clear();
     cluster.nodes[0].runs.clear();
-    for node in 1..holder {
-        cluster.nodes[node].is_full = false;
+    for node in &mut cluster.nodes[1..holder] {
+        node.is_full = false;
     }
     cluster.start(0);
     cluster.run(2 * Timing::default().lonely_ms);

@@ -173,10 +173,10 @@ impl Scrubber {
             for pack in bad.into_iter().filter(|pack| due.contains(&pack.id)) {
                 let id = pack.id;
                 let outcome = self.blocking(|scrubber| scrubber.repair_pack(pack)).await;
-                if let Some(what) = outcome {
-                    if retries.failed(id, clock.now_ms()) {
-                        self.events.add(what);
-                    }
+                if let Some(what) = outcome
+                    && retries.failed(id, clock.now_ms())
+                {
+                    self.events.add(what);
                 }
             }
             reinstated = self

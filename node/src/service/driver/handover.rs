@@ -300,10 +300,10 @@ impl Driver {
     pub(super) fn saved(&mut self, seq: Option<u64>) {
         if seq.is_none() {
             self.handover.retiring = None;
-        } else if self.vm.next_seq().is_none() {
-            if let Some(retirement) = &mut self.handover.retiring {
-                retirement.saved = seq.map(|seq| (seq, self.cx.now_ms() + RETIREMENT_MS));
-            }
+        } else if self.vm.next_seq().is_none()
+            && let Some(retirement) = &mut self.handover.retiring
+        {
+            retirement.saved = seq.map(|seq| (seq, self.cx.now_ms() + RETIREMENT_MS));
         }
         self.input(Input::Paused(seq));
         self.merging.demotion.saved(self.cx.now_ms(), seq.is_some());

@@ -67,10 +67,8 @@ impl Driver {
         }
         self.route_by_power();
         let is_changing = !self.is_powered() && self.known_power != Some(PowerState::Stopped);
-        if is_changing {
-            if let Some(primary) = self.machine.live_primary(self.cx.now_ms()) {
-                self.machine.ask_soon(primary.node);
-            }
+        if is_changing && let Some(primary) = self.machine.live_primary(self.cx.now_ms()) {
+            self.machine.ask_soon(primary.node);
         }
     }
 

@@ -99,10 +99,11 @@ impl Copier {
         let may_run = self.is_wanted && is_powered && matches!(role, Role::Candidate | Role::Electing);
         if !may_run {
             self.running.iter().for_each(CancelOnDrop::cancel);
-        } else if self.running.is_none() && now_ms >= self.retry_ms {
-            if let Some((snapshot, _)) = machine.watermark().and_then(|mark| mark.durable) {
-                self.start(cx, snapshot);
-            }
+        } else if self.running.is_none()
+            && now_ms >= self.retry_ms
+            && let Some((snapshot, _)) = machine.watermark().and_then(|mark| mark.durable)
+        {
+            self.start(cx, snapshot);
         }
         if target.is_local_copy() && now_ms >= self.announce_ms {
             self.announce_ms = now_ms + limits::COPY_TOLD_MS;

@@ -245,14 +245,12 @@ impl Drill {
         let (tail, stored) = read.await.map_err(|error| error.to_string())??;
         if let Some(tail) =
             tail.filter(|tail| tail.entries.last().is_some_and(|it| it.position().term == term))
-        {
-            if let Some(start) =
+            && let Some(start) =
                 stored.iter().rfind(|it| it.term == tail.snapshot.term && it.seq == tail.snapshot.seq)
-            {
-                self.snapshot = start.id;
-                self.seq = start.seq;
-                self.entries = tail.entries;
-            }
+        {
+            self.snapshot = start.id;
+            self.seq = start.seq;
+            self.entries = tail.entries;
         }
         auxiliary::fetch(&self.vm, self.snapshot).await
     }

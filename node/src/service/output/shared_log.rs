@@ -516,12 +516,12 @@ impl SharedLog {
         let had_room = leader.has_room();
         if let Some(mut added) = change(leader) {
             // Without a quorum only snapshots are added. The newest stands for those before it.
-            if pending.len() >= PENDING_MAX {
-                if let Some(last) = pending.pop_back() {
-                    added.seq = added.seq.max(last.seq);
-                    added.checkpoint_bytes += last.checkpoint_bytes;
-                    added.snapshot_bytes += last.snapshot_bytes;
-                }
+            if pending.len() >= PENDING_MAX
+                && let Some(last) = pending.pop_back()
+            {
+                added.seq = added.seq.max(last.seq);
+                added.checkpoint_bytes += last.checkpoint_bytes;
+                added.snapshot_bytes += last.snapshot_bytes;
             }
             let earlier_bytes = pending.iter().map(|one| one.checkpoint_bytes).sum();
             let tail_bytes = tail.map_or(0, |tail| tail.bytes - tail.sealed_bytes);

@@ -183,10 +183,11 @@ impl Backing {
 
     /// Moves the regions to the VM's newest snapshot, if a read of an older one has failed.
     pub(super) fn leave_damage(&mut self, newest: SnapshotId) {
-        if self.has_failed.swap(false, Ordering::Relaxed) && self.tail.is_none() {
-            if let Ok((manifest, _)) = self.repairer.store.manifest(newest) {
-                self.move_to(newest, manifest.base().unwrap_or(newest));
-            }
+        if self.has_failed.swap(false, Ordering::Relaxed)
+            && self.tail.is_none()
+            && let Ok((manifest, _)) = self.repairer.store.manifest(newest)
+        {
+            self.move_to(newest, manifest.base().unwrap_or(newest));
         }
     }
 

@@ -86,7 +86,7 @@ impl RegionSource for OldRegion<'_> {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         // A push reads whole chunks.
-        if offset % CHUNK != 0 {
+        if !offset.is_multiple_of(CHUNK) {
             return Err(io::Error::other("a read of a snapshot does not begin at a chunk"));
         }
         (offset / CHUNK..)

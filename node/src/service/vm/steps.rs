@@ -64,10 +64,10 @@ impl Worker {
 
     /// Reports a VM that has been powered off since the last call.
     pub(super) fn notice_power_off(&mut self) {
-        if self.running().is_ok_and(Running::take_recall) {
-            if let Err(why) = self.boot_again(BootHardware::Former) {
-                self.report(VmReport::Warning(format!("cannot boot after a cancelled handover: {why}")));
-            }
+        if self.running().is_ok_and(Running::take_recall)
+            && let Err(why) = self.boot_again(BootHardware::Former)
+        {
+            self.report(VmReport::Warning(format!("cannot boot after a cancelled handover: {why}")));
         }
         if self.running().is_ok_and(Running::has_powered_off) {
             self.announce(Start::Off, None);

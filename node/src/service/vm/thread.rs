@@ -675,10 +675,10 @@ impl Worker {
     }
 
     pub(super) fn stop(&mut self) {
-        if let Slot::Running(running) = std::mem::replace(&mut self.vm, Slot::Nothing) {
-            if let Err(error) = running.stop() {
-                self.report(VmReport::Warning(format!("cannot stop the VM: {}", error_chain(&*error))));
-            }
+        if let Slot::Running(running) = std::mem::replace(&mut self.vm, Slot::Nothing)
+            && let Err(error) = running.stop()
+        {
+            self.report(VmReport::Warning(format!("cannot stop the VM: {}", error_chain(&*error))));
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn walk<B: Bytes, E: From<Ext4Fault>>(
     each: &mut ExtentVisitor<'_, E>,
 ) -> Result<(), E> {
     let mut walk = Walk { image, next: 0, run: None, each };
-    for (count, pointer) in (1_u32..).zip(inode.root.chunks_exact(POINTER_BYTES)) {
+    for (count, pointer) in (1_u32..).zip(inode.root.as_chunks::<POINTER_BYTES>().0) {
         walk.follow(le32(pointer, 0).into(), count.saturating_sub(DIRECT_POINTERS))?;
     }
     walk.end_run()
@@ -46,7 +46,7 @@ impl<B: Bytes, E: From<Ext4Fault>> Walk<'_, B, E> {
             return self.add(block);
         }
         self.image.extent_budget.spend(pointers / POINTERS_PER_EXTENT)?;
-        for pointer in self.image.block(block)?.chunks_exact(POINTER_BYTES) {
+        for pointer in self.image.block(block)?.as_chunks::<POINTER_BYTES>().0 {
             self.follow(le32(pointer, 0).into(), levels - 1)?;
         }
         Ok(())

@@ -70,7 +70,7 @@ impl<B: Bytes, E: From<Ext4Fault>> Walk<'_, B, E> {
         {
             return Err(damaged("invalid extent tree node").into());
         }
-        for entry in node[HEADER_BYTES..].chunks_exact(ENTRY_BYTES).take(entries) {
+        for entry in node[HEADER_BYTES..].as_chunks::<ENTRY_BYTES>().0.iter().take(entries) {
             self.image.extent_budget.spend(1)?;
             if depth == 0 {
                 self.leaf(entry)?;

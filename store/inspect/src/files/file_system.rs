@@ -205,10 +205,10 @@ impl<'a> FileSystem<'a> {
             }
         });
         listing.problems.tolerate(path, outcome)?;
-        if listing.files.is_empty() {
-            if let Some(omission) = self.omission_at(path) {
-                listing.problems.add(path, omission);
-            }
+        if listing.files.is_empty()
+            && let Some(omission) = self.omission_at(path)
+        {
+            listing.problems.add(path, omission);
         }
         listing.files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         Ok(listing)

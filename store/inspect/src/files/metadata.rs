@@ -60,11 +60,11 @@ impl Metadata<'_> {
                 differences.push(left_out(attribute, &why));
             }
         }
-        if let Some(acl) = attributes.iter().find(|it| it.name == ACCESS_ACL) {
-            if let Err(why) = self.set(file, acl) {
-                mode = Acl::parse(&acl.value).map_or(mode & !0o77, |acl| acl.narrow(mode));
-                differences.push(format!("{}; the copy has mode {mode:04o}", left_out(acl, &why)));
-            }
+        if let Some(acl) = attributes.iter().find(|it| it.name == ACCESS_ACL)
+            && let Err(why) = self.set(file, acl)
+        {
+            mode = Acl::parse(&acl.value).map_or(mode & !0o77, |acl| acl.narrow(mode));
+            differences.push(format!("{}; the copy has mode {mode:04o}", left_out(acl, &why)));
         }
         fs::fchmod(file, Mode::from_raw_mode(mode.into()))?;
         // Some file systems, such as exFAT, accept any mode and store none.

@@ -131,10 +131,10 @@ impl Mount {
                 other => other.map(|()| Unmounted::Clean),
             };
         }
-        if outcome.is_ok() {
-            if let Some(watcher) = self.watcher.take() {
-                watcher.dismiss();
-            }
+        if outcome.is_ok()
+            && let Some(watcher) = self.watcher.take()
+        {
+            watcher.dismiss();
         }
         if let (Some(session), Ok(Unmounted::Clean)) = (self.session.take(), &outcome) {
             // The threads exit with the mount, and their result no longer matters.
@@ -148,10 +148,10 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        if self.session.is_some() || self.watcher.is_some() {
-            if let Err(error) = self.shut_down() {
-                tracing::warn!(error = sustain_store::error_chain(&error), "could not unmount");
-            }
+        if (self.session.is_some() || self.watcher.is_some())
+            && let Err(error) = self.shut_down()
+        {
+            tracing::warn!(error = sustain_store::error_chain(&error), "could not unmount");
         }
     }
 }

@@ -384,10 +384,10 @@ impl PackDirectory {
             for chunk in self.chunks_of(number as u32) {
                 encode_chunk(&self.chunk(chunk), &mut bytes);
             }
-            if block.chunks == 0 {
-                if let Some((root, _)) = indexes.next() {
-                    encode_index(*root, block.plain_bytes, &mut bytes);
-                }
+            if block.chunks == 0
+                && let Some((root, _)) = indexes.next()
+            {
+                encode_index(*root, block.plain_bytes, &mut bytes);
             }
         }
         debug_assert_eq!(bytes.len(), COUNTS_BYTES + self.encoded_bytes);

@@ -207,6 +207,6 @@ fn read_pins(disk: &dyn Disk, layout: &Layout, name: &str) -> io::Result<Vec<Pin
     }
     let mut all = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
     file.read_at(0, &mut all)?;
-    let pins = all.chunks_exact(PIN_BYTES).filter_map(|pin| Pinned::try_from(pin).ok());
+    let pins = all.as_chunks::<PIN_BYTES>().0.iter().copied();
     Ok(pins.filter(|pin| *pin != [0; PIN_BYTES]).collect())
 }

@@ -28,7 +28,7 @@ impl Cached {
     /// Counts a use, and occasionally evicts the directories that have not been used for long.
     fn tick(&mut self) -> u64 {
         self.clock += 1;
-        if self.clock % limits::DIRECTORY_IDLE_USES == 0 {
+        if self.clock.is_multiple_of(limits::DIRECTORY_IDLE_USES) {
             self.directories.retain(|_, entry| entry.used + limits::DIRECTORY_IDLE_USES >= self.clock);
             self.records = self.directories.values().map(|entry| entry.weight).sum();
         }

@@ -226,7 +226,7 @@ fn walk(seed: u64) {
         model.step().unwrap_or_else(|error| panic!("{context}: {error}"));
         model.stores.iter().for_each(|store| model.check(store, &context));
     }
-    if seed % 2 == 0 {
+    if seed.is_multiple_of(2) {
         model.stores.clear();
         sustain_store::disk::Disk::remove(&disk, Path::new("/store/journal")).unwrap();
     }

@@ -207,7 +207,7 @@ impl RestoreTarget for Files {
 fn run(seed: u64, steps: usize) {
     eprintln!("seed {seed}");
     let dir = tempfile::tempdir().unwrap();
-    let format = if seed % 3 == 0 { StoreFormat::V1 } else { StoreFormat::V2 };
+    let format = if seed.is_multiple_of(3) { StoreFormat::V1 } else { StoreFormat::V2 };
     let store =
         Store::open_as(dir.path(), StoreOptions { create: true, ..StoreOptions::default() }, format).unwrap();
     let (now, history, pinned) = Default::default();

@@ -123,7 +123,7 @@ impl World {
 
 /// Receives a pack either as a stream or group by group in two passes, so that both paths see all faults.
 fn receive(store: &Store, id: PackId, bytes: &[u8]) -> Result<(), Failed> {
-    if id.as_bytes()[0] % 2 == 0 {
+    if id.as_bytes()[0].is_multiple_of(2) {
         return receive_groups(store, id, bytes);
     }
     let mut receiver = store.receive_pack(id, bytes.len() as u64).map_err(failed)?;

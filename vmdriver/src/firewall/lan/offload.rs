@@ -109,9 +109,9 @@ fn put(bytes: &mut [u8], at: usize, value: u16) -> Option<()> {
 fn checksum(parts: &[&[u8]]) -> u16 {
     let mut sum = 0_u64;
     for part in parts {
-        let words = part.chunks_exact(2);
-        sum += words.remainder().first().map_or(0, |byte| u64::from(*byte) << 8);
-        sum += words.map(|word| u64::from(u16::from_be_bytes([word[0], word[1]]))).sum::<u64>();
+        let (words, rest) = part.as_chunks();
+        sum += rest.first().map_or(0, |byte| u64::from(*byte) << 8);
+        sum += words.iter().map(|word| u64::from(u16::from_be_bytes(*word))).sum::<u64>();
     }
     !((sum % 0xffff) as u16)
 }

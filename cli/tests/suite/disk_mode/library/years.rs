@@ -288,7 +288,7 @@ fn live(seed: u64) {
     const TROUBLES: [Trouble; 7] =
         [RotWithCopies, RotWithoutCopy, RotWhileAway, FailedDisk, FullDisks, FullStandby, Burst];
     const CHORES: [Chore; 4] = [Chore::Rebase, Chore::ChangeKey, Chore::Drain, Chore::ReplaceNode];
-    let has_witness = seed % 2 == 0;
+    let has_witness = seed.is_multiple_of(2);
     let library = Library::on_pcs(&[FREE_MIB; 3][usize::from(has_witness)..], "disk");
     let random = StdRng::seed_from_u64(seed);
     let verifies = seed % 4 >= 2;

@@ -121,10 +121,10 @@ impl Peer {
     /// Takes the address in the roster.
     pub(super) fn list(&mut self, listed: SocketAddr, now_ms: u64) {
         self.listed = listed;
-        if self.proof.is_none() || !self.is_working(now_ms) {
-            if let Some(first) = self.given().first() {
-                self.guess(*first);
-            }
+        if (self.proof.is_none() || !self.is_working(now_ms))
+            && let Some(first) = self.given().first()
+        {
+            self.guess(*first);
         }
         self.hurry();
     }

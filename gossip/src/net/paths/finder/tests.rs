@@ -115,7 +115,7 @@ impl World {
             }
             for me in 0..self.hosts.len() {
                 for peer in 0..self.hosts.len() {
-                    if now_ms % 250 == 0 && self.reaches(me, peer) {
+                    if now_ms.is_multiple_of(250) && self.reaches(me, peer) {
                         self.hosts[me].finder.confirm(id(peer), now_ms);
                     }
                 }

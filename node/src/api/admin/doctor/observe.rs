@@ -53,7 +53,7 @@ pub(super) fn stopped(node: Option<&Config>) -> Facts {
     // The daemon runs as the owner of its key.
     let user = match node {
         Some(node) => node.key_file.metadata().ok().map(|found| found.uid().to_string()),
-        None => Some(INSTALLED_USER.to_owned()).filter(|_| rustix::process::geteuid().is_root()),
+        None => rustix::process::geteuid().is_root().then(|| INSTALLED_USER.to_owned()),
     };
     let Some((name, account)) = user.and_then(|user| account_of(&user)) else { return facts };
     facts.user = name;

@@ -123,10 +123,10 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
     // A service from an earlier release may hide its clients already.
-    if old.settings().address_refusal().is_none() {
-        if let Some(why) = spec.settings().address_refusal() {
-            return Err(refused(why.to_owned()));
-        }
+    if old.settings().address_refusal().is_none()
+        && let Some(why) = spec.settings().address_refusal()
+    {
+        return Err(refused(why.to_owned()));
     }
     let former = old.resolve().durability;
     // A member that misses a switch to a stronger mode could take over with the weaker one.

@@ -65,10 +65,10 @@ impl Shared {
         for (at, place) in places.iter_mut().enumerate() {
             self.probes.lock().running = Some(number + at as u64);
             let began = Instant::now();
-            if let Err(found) = place.probe(syncs) {
-                if Errno::from_io_error(&found).is_some_and(|errno| BROKEN.contains(&errno)) {
-                    error = Some(format!("{}: {found}", place.directory.display()));
-                }
+            if let Err(found) = place.probe(syncs)
+                && Errno::from_io_error(&found).is_some_and(|errno| BROKEN.contains(&errno))
+            {
+                error = Some(format!("{}: {found}", place.directory.display()));
             }
             is_slow |= began.elapsed() >= SLOW;
         }

@@ -238,7 +238,7 @@ impl Host {
 
     fn definition(&self) -> Definition {
         // The monitor does not check the host of a running VM, which may have booted with another accelerator since.
-        let running = Some(self.settings.borrow().spec.accel).filter(|_| self.hardware.is_some());
+        let running = self.hardware.is_some().then(|| self.settings.borrow().spec.accel);
         let accel = running.filter(|accel| *accel != Accel::Auto).or(self.findings.borrow().accel);
         let accel = accel.map(|accel| ("accelerator".to_owned(), accel.as_str().to_owned()));
         self.definition.iter().cloned().chain(accel).collect()

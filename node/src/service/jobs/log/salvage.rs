@@ -107,10 +107,10 @@ impl Pass {
 
     /// The primary may replace this node's log late or never, and the snapshot under its tail may be pruned by then.
     fn settle_replica(&self) -> Result<(), Failure> {
-        if self.fates.has_abandoned() {
-            if let Some(tail) = self.replicas.unsaved_tail(&self.service)? {
-                self.settle(&tail)?;
-            }
+        if self.fates.has_abandoned()
+            && let Some(tail) = self.replicas.unsaved_tail(&self.service)?
+        {
+            self.settle(&tail)?;
         }
         Ok(())
     }

@@ -168,10 +168,10 @@ impl SharedPins {
     }
 
     fn checked(&mut self, cx: &Context, CheckedPins { mirror, report, error }: CheckedPins) {
-        if !self.has_failed {
-            if let Some(error) = &error {
-                tracing::warn!(service = %cx.service, error, "cannot update the shared pins; will retry");
-            }
+        if !self.has_failed
+            && let Some(error) = &error
+        {
+            tracing::warn!(service = %cx.service, error, "cannot update the shared pins; will retry");
         }
         self.has_failed = error.is_some();
         self.mirror.table.merge(&mirror.table);

@@ -29,10 +29,11 @@ pub(super) async fn spread(control: ControlClient<'_>, mut reports: watch::Recei
         peers.retain(|peer| !informed.contains(peer));
         if !peers.is_empty() {
             for (peer, answer) in control.exchange_pins(&report, peers, PINS_TIMEOUT).await {
-                if let PinAnswer::Report(theirs) = answer {
-                    if theirs.table != sent && control.handle.merge_pins(theirs.table).await.is_none() {
-                        continue;
-                    }
+                if let PinAnswer::Report(theirs) = answer
+                    && theirs.table != sent
+                    && control.handle.merge_pins(theirs.table).await.is_none()
+                {
+                    continue;
                 }
                 informed.insert(peer);
             }

@@ -53,10 +53,10 @@ pub(crate) async fn serve_forwarded(
     // A peer with wire version 4 does not tell the address.
     let address = incoming.address().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
     let connect = async {
-        if ports.gateway().is_some() {
-            if let Some(connection) = entry.connect(upstream, address, guest_port).await {
-                return Ok(Box::new(connection) as _);
-            }
+        if ports.gateway().is_some()
+            && let Some(connection) = entry.connect(upstream, address, guest_port).await
+        {
+            return Ok(Box::new(connection) as _);
         }
         connect_guest(ports, guest_port).await
     };

@@ -94,12 +94,12 @@ impl Follower {
         let Some(wanted) = wanted else { return drop(self.take()) };
         let (now, service) = (Instant::now(), &settings.service);
         self.retry_at.take_if(|at| now >= *at);
-        if self.retry_at.is_none() {
-            if let Err(error) = self.follow(settings, wanted, now) {
-                tracing::warn!(%service, error = error_chain(&*error), "this node cannot be the hot standby");
-                drop(self.take());
-                self.retry_at = Some(now + RETRY);
-            }
+        if self.retry_at.is_none()
+            && let Err(error) = self.follow(settings, wanted, now)
+        {
+            tracing::warn!(%service, error = error_chain(&*error), "this node cannot be the hot standby");
+            drop(self.take());
+            self.retry_at = Some(now + RETRY);
         }
         let allowed = if self.is_hot { BEHIND_CHUNKS_MAX } else { 0 };
         self.is_hot = self.memory.as_ref().is_some_and(|memory| memory.behind() <= allowed);

@@ -153,10 +153,10 @@ impl Drop for BackgroundRebase {
     /// Waits for the thread, so that an abandoned rebase neither holds the store nor blocks another rebase.
     fn drop(&mut self) {
         self.cancel();
-        if let Some(thread) = self.thread.take() {
-            if thread.join().is_err() {
-                tracing::error!("the rebase thread panicked");
-            }
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the rebase thread panicked");
         }
     }
 }

@@ -136,7 +136,7 @@ impl Volume {
     /// Makes later reads take these ranges of whole chunks from the stored snapshot, unless a layer above the lowest
     /// has them. Their space may be freed afterwards.
     pub(crate) fn evict(&self, ranges: &[Range<u64>]) -> io::Result<()> {
-        let is_boundary = |at: u64| at == self.bytes || (at < self.bytes && at % STRIPE_BYTES == 0);
+        let is_boundary = |at: u64| at == self.bytes || (at < self.bytes && at.is_multiple_of(STRIPE_BYTES));
         if !ranges
             .iter()
             .all(|range| range.start < range.end && is_boundary(range.start) && is_boundary(range.end))
@@ -263,7 +263,8 @@ impl Volume {
     /// Writes whole blocks if that needs no wait for the node. Returns `None` otherwise, and then changes nothing.
     pub(crate) fn try_write(&self, offset: u64, bytes: &[u8]) -> Option<io::Result<()>> {
         let length = bytes.len() as u64;
-        let is_aligned = length > 0 && offset % DISK_BLOCK_BYTES == 0 && length % DISK_BLOCK_BYTES == 0;
+        let is_aligned =
+            length > 0 && offset.is_multiple_of(DISK_BLOCK_BYTES) && length.is_multiple_of(DISK_BLOCK_BYTES);
         if !is_aligned || self.trims.has_work() || !self.hold.try_admit(length / DISK_BLOCK_BYTES) {
             return None;
         }
@@ -344,7 +345,7 @@ impl Volume {
     pub(crate) fn zero(&self, range: Range<u64>) -> io::Result<()> {
         let unit_bytes = self.stack().active().unit_bytes();
         // The disk's last block may be short.
-        let is_end = |at: u64| at % unit_bytes == 0 || at == self.bytes;
+        let is_end = |at: u64| at.is_multiple_of(unit_bytes) || at == self.bytes;
         let first = range.start.next_multiple_of(unit_bytes).min(range.end);
         let last = if is_end(range.end) { range.end } else { range.end / unit_bytes * unit_bytes };
         let zeros = vec![0; unit_bytes as usize];
