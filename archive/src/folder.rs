@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, OFlags, fadvise};
-use sustain_gossip::check_links;
+use sustain_base::check_links;
 
 use crate::layout::{Listed, is_own_name};
 use crate::limits;
@@ -71,7 +71,7 @@ impl Folder {
             }
             parent = directory;
         }
-        with_own_descriptors(|| sustain_gossip::replace_file(&root.join(name), contents))
+        with_own_descriptors(|| sustain_base::replace_file(&root.join(name), contents))
     }
 
     /// Lists the files below a directory, except those with names that an archive never has.

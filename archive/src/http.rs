@@ -18,8 +18,8 @@ use object_store::client::{
     HttpService,
 };
 use rustls::{ClientConfig, RootCertStore};
+use sustain_base::error_chain;
 use sustain_proto::limits::PACK_BYTES_MAX;
-use sustain_store::error_chain;
 use tokio::net::TcpStream;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt};

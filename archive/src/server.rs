@@ -10,7 +10,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path as Key;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use tokio::time::timeout;
 use tower::BoxError;
 

@@ -14,8 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use rustix::ioctl::{Getter, Opcode, ioctl};
-use sustain_gossip::DelayWindow;
-use sustain_store::Bucket as RateLimit;
+use sustain_base::{Bucket as RateLimit, DelayWindow};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};

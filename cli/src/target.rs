@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use sustain_gossip::check_links;
+use sustain_base::{check_links, error_chain};
 use sustain_node::config::{self, Config};
 use sustain_node::definitions::StoredDefinitions;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::decode_text;
-use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
+use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions};
 
 use crate::client::Client;
 use crate::output::Output;

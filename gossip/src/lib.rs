@@ -51,9 +51,8 @@ pub use identity::{KeyError, NodeKey};
 pub use membership::driver::addresses::save_addresses;
 pub use membership::driver::copies::{Departure, SecretFile};
 pub use membership::driver::join_client::{JoinError, join};
-pub use membership::roster::file::{replace_file, save_roster};
+pub use membership::roster::file::save_roster;
 pub use membership::witness::{Ports, Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
-pub use net::delay_window::DelayWindow;
 pub use net::discovery::search::search_lan;
 pub use net::forward::{ForwardStream, Grant, IncomingForward};
 pub use net::paths::Path;
@@ -72,6 +71,5 @@ pub use replication::driver::reproduction::LogSource;
 pub use replication::driver::{BranchView, NewestKept, ReplicationStatus, Retain, SnapshotLevel};
 pub use replication::logic::progress::{ReplicaProgress, ReplicationProgress};
 pub use transfer::SharedProgress;
-pub use util::links::check_links;
 
 pub use replication::{audit, logic as replicator};

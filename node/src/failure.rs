@@ -3,9 +3,10 @@
 use std::error::Error;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_store::{
     ChangeKeyError, ErrorKind, Fault, ForeignError, FragmentError, ImportError, OpenError, PinError,
-    PushError, ReadError, RebaseError, RestoreError, VerifyError, error_chain,
+    PushError, ReadError, RebaseError, RestoreError, VerifyError,
 };
 
 use crate::exit;

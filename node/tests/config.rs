@@ -15,7 +15,7 @@ const PATH: &str = "/etc/sustain/config.toml";
 fn error_of(text: &str) -> String {
     match parse(text, Path::new(PATH)) {
         Ok(_) => "accepted".to_owned(),
-        Err(error) => sustain_store::error_chain(&error),
+        Err(error) => sustain_base::error_chain(&error),
     }
 }
 
@@ -194,7 +194,7 @@ fn a_change_that_would_break_the_file_is_refused() {
     let mut service = another();
     service.forwards[0].listen = "192.0.2.1:8080".parse().unwrap();
     let error = append(EXAMPLE, path, &service).unwrap_err();
-    assert!(sustain_store::error_chain(&error).contains("same listen address"));
+    assert!(sustain_base::error_chain(&error).contains("same listen address"));
     let error = remove_service(EXAMPLE, path, &"blog".parse().unwrap()).unwrap_err();
     assert!(matches!(error, EditError::Absent { .. }), "{error}");
     assert!(matches!(append("cluster", path, &another()), Err(EditError::Before { .. })));

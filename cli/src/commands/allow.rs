@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
+use sustain_base::error_chain;
 use sustain_node::admin::SocketAddress;
 use sustain_node::config::{self, Config, Consent, Defaults, ServiceSettings};
 use sustain_node::operations::Failure;
 use sustain_node::{exit, routes, set_allowed};
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 
 use crate::client::{Client, runtime};
 use crate::exit_codes::EXIT_CODES;

@@ -1,11 +1,11 @@
 //! `snapctl cat`: prints bytes of a snapshot's region.
 
 use clap::Args;
+use sustain_base::error_chain;
 use sustain_inspect::{CatError, cat};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::RegionName;
-use sustain_store::error_chain;
 
 use crate::commands::files::opened::{Opened, exit_code};
 use crate::exit_codes::EXIT_CODES;

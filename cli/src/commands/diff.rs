@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde::Serialize;
+use sustain_base::error_chain;
 use sustain_inspect::{
     DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare_disks,
 };
@@ -11,7 +12,6 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, escaped};
 use sustain_proto::{ServiceName, SnapshotId};
-use sustain_store::error_chain;
 
 use crate::commands::files::opened::{Opened, exit_code};
 use crate::exit_codes::EXIT_CODES;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use sustain_base::error_chain;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
-use sustain_store::error_chain;
 
 /// Serve a guest's disk (started by the node)
 #[derive(Debug, Args)]

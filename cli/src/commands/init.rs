@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
 use serde_json::json;
+use sustain_base::error_chain;
 use sustain_node::config::ServiceType;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode, exit};
 use sustain_proto::Details;
 use sustain_proto::address::Address;
 use sustain_proto::human::{counted, escaped, quoted_path};
-use sustain_store::error_chain;
 
 use super::service::hidden_warning;
 use crate::guest::{GuestArgs, boot_files, planned_service};

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
+use sustain_base::error_chain;
 use sustain_gossip::{JoinError, entry_ports, is_witness};
 use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, save};
 use sustain_node::operations::Failure;
@@ -18,7 +19,6 @@ use sustain_proto::address::Address;
 use sustain_proto::human::quoted_path;
 use sustain_proto::join::{JoinRefusal, Offered, Token, Welcome};
 use sustain_proto::{Details, Fact, NodeId, ServiceName};
-use sustain_store::error_chain;
 
 use super::service::{address_warning, as_command};
 use crate::client::runtime;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
+use sustain_base::error_chain;
 use sustain_inspect::{Mount, MountError, Unmounted};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
-use sustain_store::error_chain;
 
 use crate::exit_codes::EXIT_CODES;
 use crate::interrupt::Interrupt;

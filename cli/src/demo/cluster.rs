@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use sustain_base::error_chain;
 use sustain_node::admin::EventsQuery;
 use sustain_node::clock::wall_ms;
 use sustain_node::config::{
@@ -17,7 +18,6 @@ use sustain_node::operations::Failure;
 use sustain_node::routes::{self, StatusQuery};
 use sustain_node::{ClusterPlan, NodeReport, PlannedNode, exit};
 use sustain_proto::NodeId;
-use sustain_store::error_chain;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 

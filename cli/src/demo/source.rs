@@ -40,9 +40,7 @@ pub(crate) enum Source {
 impl Source {
     /// A VM if this machine has what it needs, and otherwise a process.
     pub(crate) fn of_this_host() -> Self {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let has_qemu = std::env::var_os("SUSTAIN_QEMU").is_some()
-            || std::env::split_paths(&path).any(|directory| directory.join(QEMU).is_file());
+        let has_qemu = std::env::var_os("SUSTAIN_QEMU").is_some() || which::which(QEMU).is_ok();
         if !has_qemu {
             return Self::Process { why: format!("{QEMU} is not installed") };
         }

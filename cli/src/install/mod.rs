@@ -10,7 +10,7 @@ mod options;
 mod systemd;
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
@@ -21,13 +21,14 @@ use serde::Serialize;
 use sustain_node::config::{self, Config};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
-use sustain_store::error_chain;
 
 pub(crate) use addresses::{Addresses, parse_host};
 pub(crate) use handoff::Handoff;
 use layout::USER;
 pub(crate) use layout::{CONFIG, STATE};
 pub(crate) use options::{Allowed, NodeOptions, PORT, machine_name, parse_address};
+use sustain_base::{Access, error_chain, replace_shared_file};
+use walkdir::WalkDir;
 
 /// An installation in progress.
 #[derive(Debug)]
@@ -164,29 +165,21 @@ pub(crate) fn switch_to_daemon_user(config: &Config) -> Result<(), Failure> {
 /// Changes the owner of a tree, without following symbolic links.
 pub(crate) fn give_tree(top: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
     // A directory changes hands after its contents, so that the new owner cannot replace entries meanwhile.
-    if top.symlink_metadata()?.is_dir() {
-        for entry in fs::read_dir(top)? {
-            give_tree(&entry?.path(), (uid, gid))?;
-        }
+    for entry in WalkDir::new(top).follow_root_links(false).contents_first(true) {
+        lchown(entry?.path(), Some(uid), Some(gid))?;
     }
-    lchown(top, Some(uid), Some(gid))
+    Ok(())
 }
 
 /// Replaces a file atomically and durably. It and any new directory get their modes whatever the umask.
-pub(crate) fn write_file(path: &Path, mut contents: impl io::Read, mode: u32) -> Result<(), Failure> {
+pub(crate) fn write_file(path: &Path, contents: impl io::Read, mode: u32) -> Result<(), Failure> {
     let directory = path.parent().unwrap_or(Path::new("/"));
-    let mut write = || {
+    let write = || {
         if !directory.exists() {
             fs::create_dir_all(directory)?;
             fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
         }
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        io::copy(&mut contents, &mut file)?;
-        file.flush()?;
-        file.as_file().set_permissions(fs::Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        fs::File::open(directory)?.sync_all()
+        replace_shared_file(path, contents, Access { mode, owner: None })
     };
     write().map_err(failed("write", path))
 }

@@ -6,24 +6,28 @@ use crate::{Finding, Source};
 
 /// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
 /// `testkit` as a dev-dependency.
-const ARROWS: [(&str, &[&str]); 17] = [
+const ARROWS: [(&str, &[&str]); 18] = [
+    ("base", &[]),
     ("proto", &[]),
     ("dev/tidy", &[]),
     ("dev/testkit", &[]),
     ("vmdriver/preload", &[]),
     ("appliance/guest", &[]),
     ("store/seal", &[]),
-    ("store", &["proto", "seal"]),
-    ("gossip", &["proto", "store"]),
-    ("archive", &["proto", "store", "gossip"]),
-    ("log", &["proto", "seal", "store"]),
+    ("store", &["base", "proto", "seal"]),
+    ("gossip", &["base", "proto", "store"]),
+    ("archive", &["base", "proto", "store"]),
+    ("log", &["base", "proto", "seal", "store"]),
     ("gateway", &[]),
-    ("vmdriver", &["proto", "store", "gateway"]),
-    ("store/inspect", &["proto", "store"]),
-    ("node", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect"]),
-    ("dev/bench", &["proto", "store", "seal", "gossip", "vmdriver", "node"]),
-    ("dev/fuzz", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect", "node"]),
-    ("cli", &["proto", "store", "gossip", "archive", "vmdriver", "inspect", "node"]),
+    ("vmdriver", &["base", "proto", "store", "gateway"]),
+    ("store/inspect", &["base", "proto", "store"]),
+    ("node", &["base", "proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect"]),
+    ("dev/bench", &["base", "proto", "store", "seal", "gossip", "vmdriver", "node"]),
+    (
+        "dev/fuzz",
+        &["base", "proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect", "node"],
+    ),
+    ("cli", &["base", "proto", "store", "gossip", "archive", "vmdriver", "inspect", "node"]),
 ];
 
 /// A package is named after its directory, with this prefix.

@@ -8,7 +8,7 @@ const ALLOWED: [(&str, &str); 20] = [
     ("archive/src/socket.rs", "SIOCOUTQ is a system call without a safe wrapper"),
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
-    ("store/src/sys/close.rs", "no safe wrapper of close returns its error"),
+    ("base/src/close.rs", "no safe wrapper of close returns its error"),
     ("store/tests/it/trees/age.rs", "the statistics of the C library's allocator have no safe wrapper"),
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
     ("dev/testkit/src/tun.rs", "TUNSETIFF is a system call without a safe wrapper"),

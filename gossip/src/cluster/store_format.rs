@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::wire::Versions;
 use sustain_proto::{Capability, CapabilitySet};
-use sustain_store::{Capabilities, Store, error_chain};
+use sustain_store::{Capabilities, Store};
 
 use super::Layers;
 use crate::limits;

@@ -8,8 +8,8 @@ use std::time::Instant;
 use quinn::Connection;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
+use sustain_base::DelayWindow;
 
-use super::delay_window::DelayWindow;
 use crate::limits::{URGENT_BYTES_MAX, URGENT_WINDOW_BYTES};
 use crate::util::wall_ms;
 

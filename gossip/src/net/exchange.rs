@@ -91,7 +91,7 @@ impl Exchange {
             connection.open_bi().await.map_err(|error| self.broken(error.to_string()))?;
         match send.write_all(&frame).await {
             Ok(()) => Ok((send, receive)),
-            Err(error) => Err(self.broken(sustain_store::error_chain(&StreamError::from(error)))),
+            Err(error) => Err(self.broken(sustain_base::error_chain(&StreamError::from(error)))),
         }
     }
 
@@ -107,7 +107,7 @@ impl Exchange {
                 Violation::of_frame(&error).into_iter().for_each(|what| net.misbehaved(self.to, what));
                 self.improper(error.to_string())
             }
-            error => self.broken(sustain_store::error_chain(&error)),
+            error => self.broken(sustain_base::error_chain(&error)),
         })
     }
 

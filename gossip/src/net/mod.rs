@@ -8,7 +8,6 @@ pub(crate) mod bans;
 pub(crate) mod channel;
 pub(crate) mod congestion;
 pub(crate) mod connection_ids;
-pub(crate) mod delay_window;
 pub(crate) mod discovery;
 pub(crate) mod duplicate_log;
 pub(crate) mod duplicates;

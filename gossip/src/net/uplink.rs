@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sustain_store::Bucket;
+use sustain_base::Bucket;
 use tokio::time::Instant;
 
 use crate::config::Share;

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_proto::{ChunkId, NodeId, PackId, PackRef};
-use sustain_store::{ForeignDirectory, ForeignError, NoProgress, SnapshotReader, Store, error_chain};
+use sustain_store::{ForeignDirectory, ForeignError, NoProgress, SnapshotReader, Store};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

@@ -20,11 +20,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::limits::MESSAGE_PACKS_MAX;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId, VersionedManifest};
 use sustain_store::{
-    Capabilities, ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader, error_chain,
+    Capabilities, ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader,
 };
 use tokio::task::JoinSet;
 

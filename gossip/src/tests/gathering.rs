@@ -138,7 +138,7 @@ async fn a_gather_resumes_an_interrupted_one() {
 fn remember_lists(node: &TestNode, id: SnapshotId) {
     for pack in packs(node, id) {
         let values = node.store.pack_groups(pack.id).unwrap();
-        node.cluster.layers().transfers.lists.put(Piece::Pack(pack.id), Arc::new(values));
+        node.cluster.layers().transfers.lists.insert(Piece::Pack(pack.id), Arc::new(values));
     }
 }
 

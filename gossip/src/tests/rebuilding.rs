@@ -196,7 +196,7 @@ async fn a_rebuild_avoids_lying_and_crashed_holders() {
     for (sheet, fragments) in &encoding.packs {
         let groups = fragments[0].len().div_ceil(65_536);
         let piece = Piece::Fragment(sheet.sheet.fragments[0]);
-        nodes[1].cluster.layers().transfers.lists.put(piece, Arc::new(vec![[9; 32]; groups]));
+        nodes[1].cluster.layers().transfers.lists.insert(piece, Arc::new(vec![[9; 32]; groups]));
     }
     let last = &nodes[6];
     let report = last.cluster.gather(id, silent()).await.unwrap();

@@ -5,9 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quinn::RecvStream;
+use sustain_base::error_chain;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{GROUP_VALUE_BYTES, GroupList, NodeId, PackRef, Piece, PieceRange, group_count};
-use sustain_store::{GroupReceiver, ImportError, PackBuilder, Received, error_chain};
+use sustain_store::{GroupReceiver, ImportError, PackBuilder, Received};
 use tokio::sync::mpsc;
 
 use crate::error::ErrorKind;

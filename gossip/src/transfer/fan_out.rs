@@ -134,7 +134,7 @@ impl FanOut {
                 }
                 let answer = transfers.net.query(peer, &request).await;
                 if let Err(error) = &answer {
-                    tracing::debug!(error = sustain_store::error_chain(error), "peer did not respond");
+                    tracing::debug!(error = sustain_base::error_chain(error), "peer did not respond");
                 }
                 (peer, answer)
             });

@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, PackRef};
-use sustain_store::error_chain;
 
 use crate::error::RequestError;
 use crate::net::exchange::Exchange;

@@ -1,65 +1,30 @@
 //! A cache of recently requested group lists. Computing a list requires reading the whole piece.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::hash::Hash;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
 use sustain_proto::GroupValue;
 
 use crate::limits;
 
 pub(crate) type GroupValues = Arc<Vec<GroupValue>>;
 
-/// Group lists by key. The oldest are evicted once the total exceeds [`limits::GROUPS_KEPT_MAX`] groups.
-#[derive(Debug)]
-pub(crate) struct ListCache<K> {
-    entries: Mutex<Entries<K>>,
-}
+/// Group lists by key, with at most [`limits::GROUPS_KEPT_MAX`] groups in total.
+pub(crate) type ListCache<K> = Cache<K, GroupValues, Groups>;
 
-#[derive(Debug)]
-struct Entries<K> {
-    lists: BTreeMap<K, GroupValues>,
-    /// The keys in insertion order.
-    order: VecDeque<K>,
-    groups: usize,
-}
+#[derive(Debug, Clone)]
+pub(crate) struct Groups;
 
-/// An empty list also counts towards the limit.
-fn weight(values: &GroupValues) -> usize {
-    values.len().max(1)
-}
-
-impl<K> Default for ListCache<K> {
-    fn default() -> Self {
-        Self { entries: Mutex::new(Entries { lists: BTreeMap::new(), order: VecDeque::new(), groups: 0 }) }
+impl<K> Weighter<K, GroupValues> for Groups {
+    /// An empty list also counts towards the limit.
+    fn weight(&self, _: &K, values: &GroupValues) -> u64 {
+        values.len().max(1) as u64
     }
 }
 
-impl<K: Copy + Ord> ListCache<K> {
-    pub(crate) fn get(&self, key: &K) -> Option<GroupValues> {
-        self.entries.lock().lists.get(key).cloned()
-    }
-
-    pub(crate) fn put(&self, key: K, values: GroupValues) {
-        let mut entries = self.entries.lock();
-        entries.groups += weight(&values);
-        match entries.lists.insert(key, values) {
-            Some(before) => entries.groups -= weight(&before),
-            None => entries.order.push_back(key),
-        }
-        while entries.groups > limits::GROUPS_KEPT_MAX {
-            let Some(oldest) = entries.order.pop_front() else { break };
-            let gone = entries.lists.remove(&oldest);
-            entries.groups -= gone.map_or(0, |gone| weight(&gone));
-        }
-    }
-
-    /// Removes the list of a piece that no longer exists.
-    pub(crate) fn forget(&self, key: &K) {
-        let mut entries = self.entries.lock();
-        if let Some(gone) = entries.lists.remove(key) {
-            entries.groups -= weight(&gone);
-            entries.order.retain(|other| other != key);
-        }
-    }
+pub(crate) fn list_cache<K: Eq + Hash>() -> ListCache<K> {
+    // The cache splits its capacity into shards, unless it expects few items. A large list must fit into a shard.
+    Cache::with_weighter(32, limits::GROUPS_KEPT_MAX as u64, Groups)
 }

@@ -23,7 +23,7 @@ use crate::limits;
 use crate::membership::driver::Membership;
 use crate::net::Net;
 use in_flight::InFlight;
-use list_cache::ListCache;
+use list_cache::{ListCache, list_cache};
 
 /// A shared progress observer for a gather.
 pub type SharedProgress = Arc<dyn Progress + Send + Sync>;
@@ -46,7 +46,7 @@ impl Transfers {
             membership,
             store,
             in_flight: InFlight::default(),
-            lists: ListCache::default(),
+            lists: list_cache(),
             bulk_served: Semaphore::new(limits::BULK_SERVED_MAX),
         })
     }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sustain_base::error_chain;
 use sustain_proto::wire::{HeldFragments, Request, Response, SnapshotSummary};
 use sustain_proto::{Manifest, PackId, ServiceName, SnapshotId};
-use sustain_store::{FragmentError, ReadError, SnapshotInfo, Store, error_chain};
+use sustain_store::{FragmentError, ReadError, SnapshotInfo, Store};
 
 /// Answers a metadata request. Blocks on the disk.
 pub(crate) fn answer(store: &Store, request: Request) -> Response {

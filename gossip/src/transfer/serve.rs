@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quinn::SendStream;
+use sustain_base::error_chain;
 use sustain_proto::wire::{Lane, Response};
 use sustain_proto::{GroupList, NodeId, PackId, Piece, PieceRange, group_count};
-use sustain_store::{FragmentError, Fragments, Store, error_chain};
+use sustain_store::{FragmentError, Fragments, Store};
 
 use crate::net::pump::{self, ReadFailure};
 use crate::net::responder::respond;
@@ -95,7 +96,7 @@ fn list(transfers: &Transfers, piece: Piece, bytes: u64) -> Option<GroupValues> 
         return None;
     }
     let values = Arc::new(values);
-    transfers.lists.put(piece, values.clone());
+    transfers.lists.insert(piece, values.clone());
     Some(values)
 }
 

@@ -5,8 +5,8 @@
 use std::ops::Range;
 
 use quinn::SendStream;
+use sustain_base::error_chain;
 use sustain_proto::wire::{Lane, Response};
-use sustain_store::error_chain;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

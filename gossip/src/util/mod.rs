@@ -1,7 +1,6 @@
-//! Small building blocks: task tracking, retry backoff, rate limiting and a check of symbolic links.
+//! Small building blocks: task tracking, retry backoff and rate limiting.
 
 pub(crate) mod backoff;
-pub(crate) mod links;
 pub(crate) mod rate_limiter;
 pub(crate) mod tasks;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sustain_archive::{
     ArchiveError, Archived, Bucket, FOLDER_SILENCE_MAX, Keep, Location, Options, Unrecorded, examine_folder,
 };
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 
 use super::Archiver;
 use super::mounts::{check_mounted, is_same_folder};

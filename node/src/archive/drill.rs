@@ -7,9 +7,10 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use sustain_archive::{ArchiveError, Bucket, Fetch, Options, Series};
+use sustain_base::error_chain;
 use sustain_proto::human::Size;
 use sustain_proto::{ServiceName, SnapshotId};
-use sustain_store::{Store, error_chain};
+use sustain_store::Store;
 
 use super::round::series_of;
 use super::settings::ArchiveSettings;

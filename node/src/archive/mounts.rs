@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sustain_archive::{FOLDER_SILENCE_MAX, examine_folder};
+use sustain_base::unescape_mount_field;
 use tokio_util::sync::CancellationToken;
 
 use crate::exit;
@@ -41,9 +42,7 @@ fn mount_points(table: &str) -> Vec<PathBuf> {
     let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
     let fields =
         lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|field| field.starts_with('/'));
-    fields
-        .map(|field| field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into())
-        .collect()
+    fields.map(|field| unescape_mount_field(field.as_bytes()).into()).collect()
 }
 
 fn read_mount_points(file: &str) -> Vec<PathBuf> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sustain_archive::{Keep, Location, Schedule, Unrecorded};
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 
 use crate::config::{Config, Duration};
 use crate::failure::Failure;

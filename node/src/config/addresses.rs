@@ -76,7 +76,7 @@ mod tests {
             "1".repeat(64)
         );
         crate::config::parse(&text, "/config.toml".as_ref())
-            .map_err(|error| sustain_store::error_chain(&error))
+            .map_err(|error| sustain_base::error_chain(&error))
     }
 
     #[test]

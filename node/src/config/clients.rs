@@ -177,7 +177,7 @@ mod tests {
     }
 
     fn last_service(text: &str) -> Result<ServiceSettings, String> {
-        let node = parse(text, "/c".as_ref()).map_err(|error| sustain_store::error_chain(&error))?;
+        let node = parse(text, "/c".as_ref()).map_err(|error| sustain_base::error_chain(&error))?;
         Ok(node.file_services().pop().unwrap())
     }
 

@@ -1,11 +1,11 @@
 //! Edits a configuration file, preserving its comments and formatting.
 
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use sustain_base::{Access, replace_shared_file};
 use sustain_proto::ServiceName;
 use toml_edit::ser::to_document;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
@@ -204,27 +204,5 @@ pub fn save(path: &Path, text: &str) -> Result<(), EditError> {
     // Replace the target of a symlink, not the link.
     let target = fs::canonicalize(path).map_err(failed)?;
     let metadata = fs::metadata(&target).map_err(failed)?;
-    let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}.new", std::process::id()));
-    let temporary = target.with_file_name(name);
-    let written = write_new(&temporary, text, &metadata).and_then(|()| fs::rename(&temporary, &target));
-    if let Err(error) = written {
-        // The cleanup is best effort.
-        let _ = fs::remove_file(&temporary);
-        return Err(failed(error));
-    }
-    let directory = target.parent().unwrap_or(Path::new("/"));
-    fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)
-}
-
-fn write_new(path: &Path, text: &str, original: &fs::Metadata) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(text.as_bytes())?;
-    // Preserve the owner, so that the daemon's user can still read a file that root edited.
-    let new = file.metadata()?;
-    if (new.uid(), new.gid()) != (original.uid(), original.gid()) {
-        std::os::unix::fs::fchown(&file, Some(original.uid()), Some(original.gid()))?;
-    }
-    file.set_permissions(fs::Permissions::from_mode(original.mode() & 0o777))?;
-    file.sync_all()
+    replace_shared_file(&target, text.as_bytes(), Access::of(&metadata)).map_err(failed)
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use sustain_base::{Access, finish_file, replace_shared_file, sync_parent};
 use sustain_proto::ServiceName;
 use sustain_proto::human::decode_text;
-use sustain_store::{ClusterKeys, Secrets, TooManySecrets, finish_file};
+use sustain_store::{ClusterKeys, Secrets, TooManySecrets};
 
 use super::{Config, ServiceConfig};
 
@@ -73,30 +74,8 @@ pub fn replace_secrets(path: &Path, secrets: &Secrets) -> Result<(), SecretError
     let failed = |source| SecretError::File { path: path.to_owned(), source };
     let path = &fs::canonicalize(path).map_err(failed)?;
     let original = fs::metadata(path).map_err(failed)?;
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}.new", std::process::id()));
-    let temporary = path.with_file_name(name);
-    save_secrets(&temporary, secrets)?;
-    let made = || {
-        // Preserve the owner, so that the daemon's user can still read a file that root changed.
-        let made = fs::metadata(&temporary)?;
-        if (made.uid(), made.gid()) != (original.uid(), original.gid()) {
-            std::os::unix::fs::chown(&temporary, Some(original.uid()), Some(original.gid()))?;
-        }
-        fs::rename(&temporary, path)?;
-        sync_parent(path)
-    };
-    made().map_err(|error| {
-        // The cleanup is best effort.
-        let _ = fs::remove_file(&temporary);
-        failed(error)
-    })
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    let directory =
-        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::File::open(directory)?.sync_all()
+    let access = Access { mode: 0o600, ..Access::of(&original) };
+    replace_shared_file(path, secrets.format().as_bytes(), access).map_err(failed)
 }
 
 /// Reads a file that [`save_secrets`] wrote.

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_gossip::{Cluster, replace_file};
+use sustain_base::replace_file;
+use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Cursor, Reply};
 use sustain_store::Store;

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_base::error_chain;
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer, SecretFile, service_of};
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Ballot, Call, Message, Reply, Request, Response};
 use sustain_proto::{InputPart, NodeId, ServiceName, SnapshotId, Term};
-use sustain_store::{Store, error_chain};
+use sustain_store::Store;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use sustain_gossip::{check_links, replace_file};
+use sustain_base::{check_links, replace_file};
 
 use super::Daemon;
 use super::error::DaemonError;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, Tuning};
 use sustain_proto::ServiceName;
-use sustain_store::{Store, error_chain};
+use sustain_store::Store;
 use sustain_vmdriver::{CheckError, ErrorKind, VmDriver};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

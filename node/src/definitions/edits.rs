@@ -1,9 +1,10 @@
 //! The operator's changes: each first learns what the reachable members know, and returns once they have stored it.
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, PeerStatus};
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::{Secret, error_chain};
+use sustain_store::Secret;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use sustain_base::error_chain;
 use sustain_proto::{CodecError, ServiceName};
-use sustain_store::error_chain;
 
 use crate::config::SecretError;
 use crate::exit;

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 use sustain_proto::{Format, KeyId, ServiceName, bounded};
 
 use super::error::DefinitionError;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 
 use super::logic::view::{Definition, State};
 use super::registry::{Definitions, Shared};

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_proto::{KeyId, ServiceName};
-use sustain_store::{Secret, error_chain};
+use sustain_store::Secret;
 
 use super::edits::{Member, MemberState};
 use super::error::DefinitionError;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rand::seq::IteratorRandom;
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, RequestError};
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::error_chain;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 use tokio_util::sync::CancellationToken;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::Hosting;

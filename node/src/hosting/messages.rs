@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, Ports, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::error_chain;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::Hosting;

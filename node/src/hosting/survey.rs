@@ -11,6 +11,7 @@ use sustain_store::{RESERVE_BYTES_MIN, Store};
 use sustain_vmdriver::{memory_available, memory_of_vm};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use walkdir::WalkDir;
 
 use super::messages::Question;
 use super::{Hosting, Prospect, Tenant};
@@ -72,20 +73,12 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster, store: Store) {
 pub(super) fn room_bytes(store: &Path, run: &Path) -> Option<u64> {
     let space = rustix::fs::statvfs(store).ok()?;
     let device = store.metadata().ok()?.dev();
-    let mut bytes = space.f_bavail.saturating_mul(space.f_frsize);
-    let mut pending = vec![run.to_owned()];
-    while let Some(directory) = pending.pop() {
-        // Files come and go while services run.
-        for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
-            match entry.metadata() {
-                Ok(found) if found.dev() != device => {}
-                Ok(found) if found.is_dir() => pending.push(entry.path()),
-                Ok(found) => bytes = bytes.saturating_add(found.blocks() * 512),
-                Err(_) => {}
-            }
-        }
-    }
-    Some(bytes)
+    // Files come and go while services run.
+    let entries = WalkDir::new(run).min_depth(1).same_file_system(true).into_iter().flatten();
+    let found = entries.filter_map(|entry| entry.metadata().ok());
+    let caches =
+        found.filter(|found| found.dev() == device && !found.is_dir()).map(|found| found.blocks() * 512);
+    Some(caches.fold(space.f_bavail.saturating_mul(space.f_frsize), u64::saturating_add))
 }
 
 /// The free space for a directory, if its file system is nearly full.

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sustain_archive::{ArchiveError, Bucket, Series, attach, check_key, fetch_definitions};
+use sustain_base::error_chain;
 use sustain_proto::{CapabilitySet, SnapshotId};
-use sustain_store::{ClusterKeys, KeySource, Store, StoreOptions, error_chain};
+use sustain_store::{ClusterKeys, KeySource, Store, StoreOptions};
 
 use crate::definitions::StoredDefinitions;
 use crate::definitions::stored::import_definition;

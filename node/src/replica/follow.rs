@@ -2,8 +2,9 @@
 
 use std::time::Instant;
 
+use sustain_base::error_chain;
 use sustain_proto::ServiceName;
-use sustain_store::{ErrorKind, RebaseError, RetireReport, Store, error_chain};
+use sustain_store::{ErrorKind, RebaseError, RetireReport, Store};
 
 use crate::limits;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::de::DeserializeOwned;
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 use sustain_log::{UnsavedTail, decode, encode};
 use sustain_proto::ServiceName;
 use sustain_store::Store;

@@ -5,11 +5,12 @@ use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_gossip::Cluster;
 use sustain_log::{Approach, Base, Changes, CheckpointKey, Entry, Mirror, Overlay};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, PackRef, RegionName, ServiceName, chunk_bytes_at};
-use sustain_store::{LoggedChunks, SnapshotReader, Store, error_chain};
+use sustain_store::{LoggedChunks, SnapshotReader, Store};
 use sustain_vmdriver::REGION_RAM;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;

@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, PurgeError};
-use sustain_store::error_chain;
 
 use super::log::LogReplicas;
 use super::observers::Observers;

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, Retain};
 use sustain_proto::{Lineage, NodeId, ServiceName, Stored, Term, TermOrigin};
-use sustain_store::{SnapshotInfo, Store, error_chain};
+use sustain_store::{SnapshotInfo, Store};
 use tokio::sync::mpsc;
 
 use crate::limits;

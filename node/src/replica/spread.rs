@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use sustain_base::error_chain;
 use sustain_gossip::Cluster;
 use sustain_proto::{ServiceName, SnapshotId};
-use sustain_store::{Store, error_chain};
+use sustain_store::Store;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 

@@ -8,11 +8,13 @@ use std::num::NonZeroU16;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use sustain_gossip::{NodeKey, check_links, membership::Roster};
+use sustain_base::{check_links, finish_file};
+use sustain_gossip::NodeKey;
+use sustain_gossip::membership::Roster;
 use sustain_proto::address::Address;
 use sustain_proto::join::Welcome;
 use sustain_proto::{Details, NodeId};
-use sustain_store::{Secret, Secrets, finish_file};
+use sustain_store::{Secret, Secrets};
 
 use super::plan::HEADER;
 use crate::config::{Config, NodeConfig, SecretError, save_secrets};

@@ -5,7 +5,8 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use sustain_gossip::{NodeKey, check_links};
+use sustain_base::check_links;
+use sustain_gossip::NodeKey;
 use sustain_proto::ServiceName;
 use sustain_store::{Secret, Secrets};
 

@@ -8,7 +8,6 @@ pub mod fuzzing;
 pub mod limits;
 
 mod bytes;
-mod cache;
 mod cat;
 mod diff;
 mod ext4;

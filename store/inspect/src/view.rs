@@ -4,16 +4,26 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use quick_cache::{OptionsBuilder, Weighter};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, RegionName, chunk_bytes_at};
 use sustain_store::{ChunkRead, ReadError, SnapshotReader};
 
-use crate::cache::ChunkCache;
 use crate::limits;
+
+#[derive(Clone)]
+struct Bytes;
+
+impl Weighter<ChunkId, Arc<[u8]>> for Bytes {
+    fn weight(&self, _: &ChunkId, plain: &Arc<[u8]>) -> u64 {
+        plain.len() as u64
+    }
+}
 
 /// Decoded chunks that several readers share.
 pub(crate) struct Chunks {
-    cache: Mutex<ChunkCache>,
+    cache: Cache<ChunkId, Arc<[u8]>, Bytes>,
     /// A thread holds a group's lock while decoding it, so that others wait and then hit the cache.
     decoding: [Mutex<()>; limits::DECODING_LOCKS],
 }
@@ -27,27 +37,19 @@ impl fmt::Debug for Chunks {
 impl Chunks {
     /// Creates an empty cache of at most `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self {
-            cache: Mutex::new(ChunkCache::new(bytes_max)),
-            decoding: std::array::from_fn(|_| Mutex::default()),
-        }
+        // Chunks that are read ahead have not been used yet, so half of the cache is left for new ones.
+        let mut options = OptionsBuilder::new();
+        options.shards(1).estimated_items_capacity(bytes_max / CHUNK_BYTES).weight_capacity(bytes_max as u64);
+        let cache = match options.hot_allocation(0.5).build() {
+            Ok(options) => Cache::with_options(options, Bytes, Default::default(), Default::default()),
+            Err(_) => Cache::with_weighter(1, bytes_max as u64, Bytes),
+        };
+        Self { cache, decoding: std::array::from_fn(|_| Mutex::default()) }
     }
 
     /// The current size of the cache.
     pub(crate) fn bytes(&self) -> usize {
-        self.cache.lock().bytes()
-    }
-
-    fn get(&self, id: &ChunkId) -> Option<Arc<[u8]>> {
-        self.cache.lock().get(id)
-    }
-
-    fn has(&self, id: &ChunkId) -> bool {
-        self.cache.lock().has(id)
-    }
-
-    fn put(&self, id: ChunkId, plain: Arc<[u8]>) {
-        self.cache.lock().put(id, plain);
+        self.cache.weight() as usize
     }
 }
 
@@ -129,13 +131,13 @@ impl RegionView {
     /// The chunk at a position; `None` if it is zero.
     fn chunk(&self, position: u64, ahead: bool) -> Result<Option<Arc<[u8]>>, ChunkFault> {
         let Some(id) = self.reader.chunk_id(&self.region, position) else { return Ok(None) };
-        if let Some(plain) = self.chunks.get(&id) {
+        if let Some(plain) = self.chunks.cache.get(&id) {
             return Ok(Some(plain));
         }
         let group = position / limits::AHEAD_CHUNKS;
         let lock = &self.chunks.decoding[group as usize % limits::DECODING_LOCKS];
         let _decoding = lock.lock();
-        let plain = match self.chunks.get(&id) {
+        let plain = match self.chunks.cache.get(&id) {
             Some(plain) => plain,
             None => self.decode(position, id)?,
         };
@@ -154,7 +156,7 @@ impl RegionView {
             ChunkRead::Zero => plain.fill(0),
         }
         let plain: Arc<[u8]> = plain.into();
-        self.chunks.put(id, plain.clone());
+        self.chunks.cache.insert(id, plain.clone());
         Ok(plain)
     }
 
@@ -163,7 +165,7 @@ impl RegionView {
         let following =
             self.reader.chunks_from(&self.region, first).take_while(|(position, _)| *position < end);
         for (position, id) in following {
-            if !self.chunks.has(&id) && self.decode(position, id).is_err() {
+            if !self.chunks.cache.contains_key(&id) && self.decode(position, id).is_err() {
                 return;
             }
         }

@@ -6,7 +6,6 @@ mod read;
 pub use open::OpenError;
 pub use read::ReadError;
 
-use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -189,23 +188,6 @@ impl<T> DiskContext<T> for io::Result<T> {
     fn during(self, doing: &'static str, path: &Path) -> Result<T, Fault> {
         self.map_err(|source| Fault::Disk { doing, path: path.to_owned(), source })
     }
-}
-
-/// Formats an error and its causes on one line.
-#[must_use]
-pub fn error_chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let next = error.to_string();
-        // Transparent errors, and those of some libraries, repeat their cause.
-        if !text.ends_with(&next) {
-            text.push_str(": ");
-            text.push_str(&next);
-        }
-        cause = error.source();
-    }
-    text
 }
 
 /// A missing or damaged file.

@@ -122,7 +122,7 @@ impl FragmentError {
         match self {
             Self::Fault(fault) => fault,
             other => {
-                let source = std::io::Error::other(crate::error::error_chain(&other));
+                let source = std::io::Error::other(sustain_base::error_chain(&other));
                 Fault::Disk { doing: "open", path: "fragments".into(), source }
             }
         }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_proto::ServiceName;
 
 use super::error::FragmentError;
@@ -14,7 +15,7 @@ use super::recovery::{drop_duplicates, settle};
 use super::scan::{Found, scan};
 use super::table::{Current, FragmentTable, Place};
 use super::{FragmentStore, Fragments, manifests};
-use crate::error::{BadFile, DiskContext, Fault, error_chain};
+use crate::error::{BadFile, DiskContext, Fault};
 use crate::format::coding::Codes;
 use crate::limits;
 use crate::state::catalog::Catalog;

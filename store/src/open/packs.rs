@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{PackId, PackRef, SnapshotId};
 
 use super::OpenReport;
-use crate::error::{BadFile, DiskContext, Fault, error_chain};
+use crate::error::{BadFile, DiskContext, Fault};
 use crate::state::catalog::inventory::{Members, read_page};
 use crate::state::catalog::processes::OtherPins;
 use crate::state::catalog::view::{IN_DOUBT, Snapshot};

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use procfs::LockType;
 use rustix::fs::OFlags;
 
 use crate::error::{DiskContext, Fault};
@@ -232,7 +233,10 @@ impl Disk for RealDisk {
 
     fn lock_holder(&self, path: &Path) -> Option<u32> {
         let number = fs::metadata(path).ok()?.ino();
-        holder_in(&fs::read_to_string("/proc/locks").ok()?, number)
+        // Some file systems report another device there than in `stat`. A holder is listed before those who wait.
+        let locks = procfs::locks().ok()?;
+        let held = locks.iter().find(|lock| lock.lock_type == LockType::FLock && lock.inode == number)?;
+        u32::try_from(held.pid?).ok().filter(|process| *process > 0)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -256,18 +260,6 @@ fn open_regular(path: &Path, write: bool) -> io::Result<File> {
     };
     let kind = file.metadata()?.file_type();
     if kind.is_file() || kind.is_dir() { Ok(file) } else { Err(rustix::io::Errno::NXIO.into()) }
-}
-
-/// Finds the holder of the flock on an inode in the text of proc_locks(5). Device numbers are not compared, because
-/// some file systems report a different one there than in `stat`.
-fn holder_in(locks: &str, number: u64) -> Option<u32> {
-    let holds = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, "FLOCK", _, _, process, file, ..] = words.as_slice() else { return None };
-        let same = file.rsplit(':').next().and_then(|text| text.parse().ok()) == Some(number);
-        process.parse().ok().filter(|process| same && *process > 0)
-    };
-    locks.lines().find_map(holds)
 }
 
 #[derive(Debug)]
@@ -355,14 +347,6 @@ mod tests {
 
     #[test]
     fn the_holder_of_a_lock_is_found() {
-        let locks = "1: POSIX  ADVISORY  WRITE 77 fe:00:5 0 EOF\n2: FLOCK  ADVISORY  WRITE 78 fe:00:5 0 EOF\n\
-                     2: -> FLOCK  ADVISORY  WRITE 79 fe:00:6 0 EOF\n";
-        assert_eq!(holder_in(locks, 5), Some(78));
-        assert_eq!(
-            (holder_in(locks, 6), holder_in(locks, 7)),
-            (None, None),
-            "a waiting process does not hold the lock"
-        );
         let dir = tempfile::tempdir().unwrap();
         let lock = RealDisk.lock(dir.path()).unwrap();
         assert_eq!(RealDisk.lock(dir.path()).unwrap_err().kind(), io::ErrorKind::WouldBlock);

@@ -1,14 +1,12 @@
 //! The operating system boundary: disk access, file layout, locks and threads. Nothing here knows about snapshots.
 
 pub(crate) mod background_sync;
-pub(crate) mod close;
 pub mod disk;
 pub(crate) mod layout;
 pub(crate) mod lock;
 pub(crate) mod owner;
 pub(crate) mod parallel;
 pub(crate) mod progress;
-pub(crate) mod rate;
 pub(crate) mod read_only;
 pub(crate) mod reserve;
 pub(crate) mod temporary;

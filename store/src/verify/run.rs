@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use sustain_base::Bucket;
 use sustain_proto::PackId;
 
 use super::fragments::ToVerify;
@@ -28,7 +29,6 @@ use crate::state::packs::file::list_packs;
 use crate::state::packs::quarantine;
 use crate::sys::layout::Layout;
 use crate::sys::progress::Progress;
-use crate::sys::rate::Bucket;
 
 /// The workers' findings so far.
 #[derive(Default)]
@@ -257,7 +257,7 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             Fault::Disk { ref path, .. } if fault.is_unreadable() => {
-                self.blame(path, &crate::error::error_chain(&fault));
+                self.blame(path, &sustain_base::error_chain(&fault));
                 Ok(())
             }
             // Missing keys are reported by the check of the key files.
@@ -323,7 +323,7 @@ impl<'a> Run<'a> {
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(
-                    pack = %id, error = crate::error::error_chain(&error),
+                    pack = %id, error = sustain_base::error_chain(&error),
                     "cannot quarantine a damaged pack"
                 );
             }

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{
     Cut, FragmentId, NodeId, PackRef, PinName, SnapshotId, StoreFormat, Term, TermOrigin, VersionedManifest,
 };
 use sustain_store::disk::Disk;
 use sustain_store::{
     Depth, ErrorKind, Fault as StoreFault, Generated, KeySource, NoProgress, PushLineage, PushRequest,
-    RegionSource, Store, StoreOptions, VerifyOptions, error_chain,
+    RegionSource, Store, StoreOptions, VerifyOptions,
 };
 
 use crate::common::*;

@@ -8,7 +8,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             use std::io::Write;
-            let _ = writeln!(std::io::stderr(), "{}", sustain_store::error_chain(&error));
+            let _ = writeln!(std::io::stderr(), "{}", sustain_base::error_chain(&error));
             ExitCode::FAILURE
         }
     }

@@ -129,7 +129,7 @@ impl CommandVm {
         let asked = alive.run(limits::COMMAND_ALIVE_TIMEOUT);
         self.failures = failures_after(self.failures, &asked);
         if let Err(error) = asked {
-            let error = sustain_store::error_chain(&error);
+            let error = sustain_base::error_chain(&error);
             tracing::warn!(service = %self.programs.service, error, failures = self.failures, "`alive` failed");
         }
         self.asked = Instant::now();

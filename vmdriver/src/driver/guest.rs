@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 
 use super::milliseconds;
 use crate::error::GuestError;

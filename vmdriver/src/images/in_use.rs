@@ -4,7 +4,6 @@
 //! uses. That list lacks the locks of other hosts, and on btrfs its device numbers match no file.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -21,23 +20,15 @@ const WRITER_BYTE: u64 = 101;
 /// If one has. An image whose locks cannot be determined passes.
 pub fn check_not_in_use(file: &File, name: &Path) -> Result<(), ImportError> {
     let Ok(metadata) = file.metadata() else { return Ok(()) };
-    let Ok(locks) = File::open("/proc/locks") else { return Ok(()) };
-    let file_id = format!("{:02x}:{:02x}:{}", major(metadata.dev()), minor(metadata.dev()), metadata.ino());
-    if BufReader::new(locks).lines().map_while(Result::ok).any(|line| is_writer_lock(&line, &file_id)) {
+    let Ok(locks) = procfs::locks() else { return Ok(()) };
+    let file_id = (major(metadata.dev()), minor(metadata.dev()), metadata.ino());
+    let mut own = locks.iter().filter(|lock| (lock.devmaj, lock.devmin, lock.inode) == file_id);
+    // A lock without an end is not QEMU's.
+    if own.any(|lock| lock.offset_last.is_some_and(|last| (lock.offset_first..=last).contains(&WRITER_BYTE)))
+    {
         return Err(ImportError::InUse { path: name.to_owned() });
     }
     Ok(())
-}
-
-/// Examines a line such as `1: OFDLCK ADVISORY READ -1 fe:00:1234 100 101`.
-fn is_writer_lock(line: &str, file_id: &str) -> bool {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let [.., locked_id, first, last] = fields[..] else { return false };
-    match (first.parse::<u64>(), last.parse::<u64>()) {
-        (Ok(first), Ok(last)) => locked_id == file_id && (first..=last).contains(&WRITER_BYTE),
-        // A lock that extends to `EOF` is not QEMU's.
-        _ => false,
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use proptest::prelude::*;
-use sustain_store::{Progress, error_chain};
+use sustain_base::error_chain;
+use sustain_store::Progress;
 use sustain_testkit::host::tool;
 use sustain_testkit::random::noise;
 

@@ -79,7 +79,7 @@ fn create(
 /// Why the VM cannot currently boot from its image. A restore does not need the image.
 pub(crate) fn boot_problem(spec: &MachineSpec) -> Option<String> {
     let disk = spec.disk.as_ref()?;
-    inspect_image(&disk.image).err().map(|error| sustain_store::error_chain(&error))
+    inspect_image(&disk.image).err().map(|error| sustain_base::error_chain(&error))
 }
 
 /// Creates the disk of a restored VM.

@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::path::Path;
 
+use sustain_base::error_chain;
 use sustain_proto::RegionName;
-use sustain_store::error_chain;
 
 use super::boot_files::{BootFile, BootFiles};
 use super::chassis::Chassis;

@@ -6,8 +6,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
 
+use sustain_base::error_chain;
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 
 use super::chassis::Chassis;
 use super::command_line::{self, Blueprint, NETWORK_ID, Origin};

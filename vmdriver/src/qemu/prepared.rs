@@ -19,9 +19,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::json;
+use sustain_base::error_chain;
 use sustain_gateway::Router;
 use sustain_proto::Region;
-use sustain_store::{RestoreTarget, error_chain};
+use sustain_store::RestoreTarget;
 
 use super::boot_files::BootFiles;
 use super::chassis::Chassis;

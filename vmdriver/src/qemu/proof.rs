@@ -10,8 +10,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use sustain_base::error_chain;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_store::{FileSource, RegionSource, error_chain};
+use sustain_store::{FileSource, RegionSource};
 
 use super::boot_files::BootFile;
 use super::chassis::Chassis;

@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sustain_base::unescape_mount_field;
+
 use crate::limits::CGROUP_DEPTH_MAX;
 
 /// The cgroup version.
@@ -111,8 +113,10 @@ fn cgroups(groups: &str, mounts: &str) -> Vec<Cgroup> {
 fn cgroup(version: Version, path: &Path, mount: &str) -> Option<Cgroup> {
     // Two numbers, device, root, mount point, options, optional fields; then, after a dash, type, source, options.
     let (before, after) = mount.split_once(" - ")?;
-    let mut before = before.split(' ').skip(3);
-    let (root, point) = (unescape(before.next()?), unescape(before.next()?));
+    let mut paths =
+        before.split(' ').skip(3).map(|field| PathBuf::from(unescape_mount_field(field.as_bytes())));
+    let root = paths.next()?;
+    let point = paths.next()?;
     let mut after = after.split(' ');
     let (kind, options) = (after.next()?, after.nth(1)?);
     let fits = match version {
@@ -128,12 +132,6 @@ fn cgroup(version: Version, path: &Path, mount: &str) -> Option<Cgroup> {
         _ => point.clone(),
     };
     Some(Cgroup { version, top: point, dir })
-}
-
-/// Decodes the octal escapes of `mountinfo`, such as `\040` for a space.
-fn unescape(text: &str) -> PathBuf {
-    let names = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    names.iter().fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain)).into()
 }
 
 #[cfg(test)]

@@ -20,7 +20,6 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_no_new_privs};
 
-use super::host::is_program;
 use super::label::Label;
 
 /// The directories with programs, libraries and firmware, under each of the prefixes.
@@ -96,9 +95,7 @@ fn resolver_directory() -> PathBuf {
 
 /// The file of a program. A bare name is looked up in `PATH`.
 pub(crate) fn locate(program: &Path) -> Option<PathBuf> {
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::env::split_paths(&search_path).map(|dir| dir.join(program));
-    candidates.find(|path| is_program(path))?.canonicalize().ok()
+    which::which(program).ok()?.canonicalize().ok()
 }
 
 fn path_of(descriptor: impl AsFd) -> PathBuf {

@@ -6,6 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
 
+use procfs::process::Process;
+use procfs::{Current, Meminfo};
+
 use super::cgroup;
 use crate::error::CheckError;
 
@@ -18,17 +21,13 @@ pub(crate) fn is_program(path: &Path) -> bool {
 /// # Errors
 /// If `/proc/meminfo` cannot be read.
 pub fn memory_available() -> Result<u64, CheckError> {
-    let text = fs::read_to_string("/proc/meminfo").map_err(|source| CheckError::HostMemory { source })?;
-    let on_host = parse_available(&text).ok_or_else(|| {
+    let found =
+        Meminfo::current().map_err(|error| CheckError::HostMemory { source: io::Error::other(error) })?;
+    let on_host = found.mem_available.ok_or_else(|| {
         let source = io::Error::new(io::ErrorKind::InvalidData, "MemAvailable is missing");
         CheckError::HostMemory { source }
     })?;
     Ok(cgroup::memory_left().map_or(on_host, |in_group| in_group.min(on_host)))
-}
-
-fn parse_available(text: &str) -> Option<u64> {
-    let rest = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    rest.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// Whether `program` is this process's executable, and an upgrade has replaced its file.
@@ -48,9 +47,8 @@ fn is_deleted_version(target: &OsStr, path: &OsStr) -> bool {
 pub fn memory_of_vm(pid: u32) -> u64 {
     let guest_bytes =
         std::fs::metadata(format!("/proc/{pid}/fd/0")).map_or(0, |memory| memory.blocks() * 512);
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
-    guest_bytes + anonymous.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1_024
+    let status = Process::new(pid.cast_signed()).and_then(|process| process.status());
+    guest_bytes + status.ok().and_then(|status| status.rssanon).unwrap_or(0) * 1_024
 }
 
 #[cfg(test)]
@@ -64,14 +62,5 @@ mod tests {
         let deleted = OsStr::new("/bin/snapctl (deleted)");
         assert!(is_deleted_version(deleted, "/bin/snapctl".as_ref()) && is_deleted_version(deleted, deleted));
         assert!(!is_deleted_version(deleted, "/bin/other".as_ref()));
-    }
-
-    #[test]
-    fn available_memory_is_parsed_from_meminfo() {
-        let text = "MemTotal:       24683692 kB\nMemFree:        1 kB\nMemAvailable:   24345 kB\n";
-        assert_eq!(parse_available(text), Some(24_345 * 1_024));
-        for other in ["", "MemAvailable: 12", "MemAvailable: x kB", "MemAvailable: 99999999999999999999 kB"] {
-            assert_eq!(parse_available(other), None, "{other:?}");
-        }
     }
 }

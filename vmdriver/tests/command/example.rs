@@ -137,6 +137,6 @@ fn an_incomplete_or_failed_restore_does_not_start_the_service() {
     Regions([("state".to_owned(), b"no archive".to_vec())].into()).restore(prepared.target());
     let error = prepared.resume().err().unwrap();
     assert!(matches!(error, StartError::Program { .. }));
-    let message = sustain_store::error_chain(&error);
+    let message = sustain_base::error_chain(&error);
     assert!(message.contains("restore failed") && message.contains("tar"), "{message}");
 }

@@ -11,7 +11,7 @@ use sustain_vmdriver::{CommandDriver, CommandSettings, ErrorKind, SnapshotScope,
 use crate::support::{Fixture, Regions, ask, is_running, spec, wait_until};
 
 fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    sustain_store::error_chain(error)
+    sustain_base::error_chain(error)
 }
 
 fn snapshot_failure(vm: &mut dyn Vm) -> String {

@@ -98,7 +98,7 @@ fn acknowledged_writes_survive_kills_freezes_and_folds() {
                 match disk.freeze() {
                     Ok(layer) => disk.taken(layer),
                     Err(DiskError::Busy) => {}
-                    Err(error) => panic!("{}", sustain_store::error_chain(&error)),
+                    Err(error) => panic!("{}", sustain_base::error_chain(&error)),
                 }
             }
             // Kill both during and after freezes and folds.

@@ -182,7 +182,7 @@ fn a_qcow2_image_is_converted_once() {
     assert_eq!(raw_image(&fixture.image, dir, &mut |_| ()).unwrap(), fixture.image);
     std::fs::write(&qcow2, b"QFI\xfb\0\0\0\x03").unwrap();
     let error = raw_image(&qcow2, &dir.join("images"), &mut |_| ()).unwrap_err();
-    assert!(sustain_store::error_chain(&error).contains("qemu-img"), "{error:?}");
+    assert!(sustain_base::error_chain(&error).contains("qemu-img"), "{error:?}");
     assert_eq!(std::fs::read_dir(dir.join("images")).unwrap().count(), 1, "nothing is left behind");
 }
 

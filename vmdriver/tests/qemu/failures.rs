@@ -142,7 +142,7 @@ fn a_broken_qemu_fails_the_start_and_leaves_only_its_log() {
         let spec = fake(dir.path(), name, &format!("{note}\n{script}"));
         let started = Instant::now();
         let error = QemuDriver::new().start(&spec, &run).err().expect("the fake QEMU is rejected");
-        let message = sustain_store::error_chain(&error);
+        let message = sustain_base::error_chain(&error);
         println!("{name}: {message}");
         assert!(message.contains(expected), "{name}: {message}");
         assert!(!matches!(error, StartError::Check(_)), "{name}: {message}");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::{
     Accel, CPU_PORTABLE, CheckError, DiskSpec, Firmware, MachineSpec, Power, REGION_UEFI_VARIABLES,
     RestoreMode, SnapshotError, SnapshotScope, StartError, Vm, VmDriver, VmState, find_ovmf,

@@ -23,7 +23,7 @@ fn an_image_that_refers_to_a_host_file_is_not_booted() {
     assert!(made.expect("qemu-img is missing: run `make setup`").success());
     disk.image = backed;
     let error = driver().start(&spec, &dir.path().join("vm")).err().unwrap();
-    let message = sustain_store::error_chain(&error);
+    let message = sustain_base::error_chain(&error);
     assert!(message.contains("a backing file"), "{message}");
     assert_eq!(error.kind(), ErrorKind::Invalid);
 }
@@ -37,7 +37,7 @@ fn a_modified_base_image_fails_the_snapshot() {
     vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap();
     File::open(dir.path().join("image")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     let error = vm.snapshot(SnapshotScope::Whole, &mut Regions::default()).unwrap_err();
-    let message = sustain_store::error_chain(&error);
+    let message = sustain_base::error_chain(&error);
     assert!(message.contains("was changed while the guest was using it"), "{message}");
     assert_eq!(vm.state(), VmState::Running);
 }

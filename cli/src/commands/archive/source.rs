@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
 use sustain_archive::SeriesName;
+use sustain_base::error_chain;
 use sustain_node::operations::Failure;
 use sustain_node::{exit, read_archived};
 use sustain_proto::ServiceName;
-use sustain_store::{ClusterKeys, error_chain};
+use sustain_store::ClusterKeys;
 use tempfile::TempDir;
 
 use super::access::{Access, read_some, warn_of_damage};

@@ -10,13 +10,14 @@ use std::time::Instant;
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
+use sustain_base::finish_file;
 use sustain_node::admin::access::{
     ExportCall, ExportDecoder, ExportEvent, ExportSink, Exported, export_from_store,
 };
 use sustain_node::operations::Failure;
 use sustain_node::{exit, routes};
 use sustain_proto::{RegionName, ServiceName, SnapshotId};
-use sustain_store::{Progress, finish_file};
+use sustain_store::Progress;
 use sustain_vmdriver::{REGION_DISK, REGION_UEFI_VARIABLES};
 
 use self::staged::Staged;

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use serde::Serialize;
+use sustain_base::error_chain;
 use sustain_inspect::{FileError, Remark, Remarks, Volume};
 use sustain_node::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_proto::human::quoted;
 use sustain_proto::{ServiceName, SnapshotId};
-use sustain_store::error_chain;
 
 use crate::output::Output;
 

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use sustain_base::error_chain;
 use sustain_inspect::{Disk, DiskError, FileSystem, Volume, stream};
 use sustain_node::admin::access::ExportCall;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::RegionName;
-use sustain_store::{SnapshotReader, error_chain};
+use sustain_store::SnapshotReader;
 use sustain_vmdriver::REGION_DISK;
 
 use super::opened::Opened;

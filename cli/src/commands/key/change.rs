@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
+use sustain_base::error_chain;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, give_secret, load_secrets, replace_secrets, save, save_secrets};
 use sustain_node::definitions::{KeyChange, MemberState};
 use sustain_node::operations::Failure;
 use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
-use sustain_store::{ChangeKeyError, Secret, Secrets, error_chain};
+use sustain_store::{ChangeKeyError, Secret, Secrets};
 
 use super::{is_distributed, secret_failure, secret_file};
 use crate::client::Client;

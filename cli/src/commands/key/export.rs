@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
+use sustain_base::finish_file;
 use sustain_node::config::{Config, SecretError, save_secrets};
 use sustain_node::definitions::{Exported, RecoveryFile};
 use sustain_node::operations::Failure;
 use sustain_node::{exit, routes};
 use sustain_proto::ServiceName;
-use sustain_store::{Secrets, finish_file};
+use sustain_store::Secrets;
 
 use super::{secret_failure, stored};
 use crate::client::Client;

@@ -8,12 +8,12 @@ mod list;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use sustain_base::error_chain;
 use sustain_node::config::{Config, SecretError, load_secrets};
 use sustain_node::definitions::StoredDefinitions;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 
 use crate::output::Output;
 use crate::target::Selection;

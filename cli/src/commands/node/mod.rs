@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use clap::Args;
 use sd_notify::NotifyState;
+use sustain_base::error_chain;
 use sustain_node::config::{self, Config, NodeConfig};
 use sustain_node::operations::Failure;
 use sustain_node::{Daemon, DaemonError, exit};
-use sustain_store::error_chain;
 use sustain_vmdriver::QemuDriver;
 use tokio::signal::unix::{self, Signal, SignalKind};
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 use sustain_node::config::Config;
 use sustain_node::definitions::{RecoveryFile, StoredDefinitions};
 use sustain_node::exit;

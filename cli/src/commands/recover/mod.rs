@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 use sustain_archive::{Bucket, Options, is_archive_folder};
-use sustain_gossip::{NodeKey, replace_file};
+use sustain_gossip::NodeKey;
 use sustain_node::config::{NodeConfig, save_secrets};
 use sustain_node::definitions::RecoveryFile;
 use sustain_node::exit;
@@ -25,7 +25,6 @@ use sustain_node::operations::Failure;
 use sustain_proto::Details;
 use sustain_proto::address::Address;
 use sustain_proto::human::{decode_text, quoted_path};
-use sustain_store::error_chain;
 
 use super::archive::access::{Access, is_url, read_all, warn_of_damage};
 use super::key::export::write_receipt;
@@ -41,6 +40,7 @@ use completion::{Incomplete, write_unrecovered};
 use copy::failed;
 use download::{Download, Plan, Shortfall, keep_packs};
 use survey::{Found, Outcome};
+use sustain_base::{error_chain, replace_file};
 
 /// The election priority of the new node, which is that of a cluster's first one.
 const PRIORITY: u32 = 1_000;

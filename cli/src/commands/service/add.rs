@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde::Serialize;
+use sustain_base::error_chain;
 use sustain_node::config::save;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 
 use super::definition::DefinitionArgs;
 use super::explain::{Explanation, explain, marked};

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rustix::fs::{SeekFrom, seek};
+use sustain_base::error_chain;
 use sustain_node::admin::services::{CreateCall, upload};
 use sustain_node::config::{BootFile, ServiceSpec};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
-use sustain_store::error_chain;
 use sustain_vmdriver::check_not_in_use;
 use sustain_vmdriver::images::{self, ImportError};
 use tokio::sync::mpsc;

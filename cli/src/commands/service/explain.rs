@@ -73,7 +73,7 @@ struct PortReport {
 /// The error from loading the service's own secret file, if any.
 fn secret_problem(service: &ServiceConfig) -> Option<String> {
     let error = load_secrets(service.secret_file.as_deref()?).err()?;
-    Some(sustain_store::error_chain(&error))
+    Some(sustain_base::error_chain(&error))
 }
 
 /// Runs all checks. `host` describes this machine; `served` means that the node's daemon already holds the service's

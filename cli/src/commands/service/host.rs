@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_node::config::ServiceSettings;
 use sustain_node::{driver_of, tracking_warning};
 use sustain_proto::human::counted;
-use sustain_store::error_chain;
 use sustain_vmdriver::{Accel, CheckError, CheckReport, QemuDriver, VmDriver, inspect_image};
 
 /// The result of the host check, which applies to all nodes on this machine.

@@ -2,10 +2,10 @@
 
 use clap::Args;
 use serde::Serialize;
+use sustain_base::error_chain;
 use sustain_node::config::{Bytes, Duration, ServiceSettings, ServiceSpec};
 use sustain_node::operations::Failure;
 use sustain_node::{AssignError, exit};
-use sustain_store::error_chain;
 
 use super::definition::absolute;
 use super::details::{DetailArgs, positive};

@@ -4,11 +4,11 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use sustain_base::error_chain;
 use sustain_node::config::{Config, EditError, ServiceSettings, add_service, overlap, parse};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 use sustain_vmdriver::{images, inspect_image};
 
 use super::definition::DefinitionArgs;

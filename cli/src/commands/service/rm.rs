@@ -2,12 +2,12 @@
 
 use clap::Args;
 use serde_json::json;
+use sustain_base::error_chain;
 use sustain_node::config::{Config, remove_service, save};
 use sustain_node::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 
 use super::ls::{created_services, daemon_status};
 use super::proposal::edit_failure;

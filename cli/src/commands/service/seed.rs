@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use sustain_base::error_chain;
 use sustain_node::admin::access::Data;
 use sustain_node::config::ServiceSettings;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_node::routes::{self, Seed, SeedCall};
 use sustain_proto::human::escaped;
-use sustain_store::error_chain;
 use sustain_vmdriver::images::{SeedError, SshKeys, UserData};
 
 use super::changed::SSH_PORT;

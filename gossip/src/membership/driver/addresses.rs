@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::address::Address;
 use sustain_proto::{Format, NodeId};
-use sustain_store::error_chain;
 
 use crate::error::RosterFileError;
 use crate::limits;

@@ -133,7 +133,7 @@ impl Invitations {
             Ok(()) => Ok(holder),
             Err(error) => {
                 // The invitation stays used until the next restart, although no node was admitted with it.
-                Err(JoinRefusal::Other { reason: sustain_store::error_chain(&error) })
+                Err(JoinRefusal::Other { reason: sustain_base::error_chain(&error) })
             }
         }
     }

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::Connection;
+use sustain_base::error_chain;
 use sustain_proto::join::{JoinAnswer, JoinRefusal, JoinRequest, Offered, Welcome};
 use sustain_proto::wire::Lane;
 use sustain_proto::{Details, NodeId};
-use sustain_store::error_chain;
 use tokio::time::timeout;
 
 use crate::error::{MembershipError, RosterError};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, VarInt};
 use rand::seq::IteratorRandom;
+use sustain_base::error_chain;
 use sustain_proto::wire::{Lane, Message, Request, Response};
 use sustain_proto::{Details, Fact, NodeId, Record, Signed};
-use sustain_store::error_chain;
 
 use super::connection;
 use crate::config::Peer;

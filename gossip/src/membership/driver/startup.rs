@@ -28,7 +28,7 @@ pub(crate) fn roster(config: &ClusterConfig, listens: SocketAddr) -> Result<Rost
             Some(facts) => {
                 let merged = roster.merge(facts);
                 if let Some(why) = merged.why {
-                    let (count, why) = (merged.refused, sustain_store::error_chain(&why));
+                    let (count, why) = (merged.refused, sustain_base::error_chain(&why));
                     tracing::warn!(path = %path.display(), count, why, "rejected facts in the roster file");
                 }
             }

@@ -1,13 +1,13 @@
 //! The roster file, which is replaced atomically and synced.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io;
+use std::io::Read;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::replace_file;
 use sustain_proto::{Fact, Format};
-use sustain_store::finish_file;
 
 use crate::error::RosterFileError;
 use crate::limits;
@@ -61,25 +61,4 @@ pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>, Ros
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), RosterFileError> {
     let failed = |source| RosterFileError::Disk { action: "write", path: path.to_owned(), source };
     replace_file(path, bytes).map_err(failed)
-}
-
-/// Atomically replaces a file. The new file has mode 0600.
-///
-/// # Errors
-/// Fails on an I/O error, including one that only closing the file reports. The file is never left partly written.
-pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let temporary = PathBuf::from(temporary);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    let written = file.write_all(bytes).and_then(|()| finish_file(&file));
-    drop(file);
-    if let Err(error) = written {
-        // A part of the file would keep a full disk full.
-        let _ = fs::remove_file(&temporary);
-        return Err(error);
-    }
-    fs::rename(&temporary, path)?;
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }

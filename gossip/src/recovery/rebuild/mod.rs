@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::{PackId, PackRef, SnapshotId};
-use sustain_store::{FragmentError, Fragments, PackBuilder, error_chain};
+use sustain_store::{FragmentError, Fragments, PackBuilder};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -33,6 +33,7 @@ use crate::transfer::fan_out::Search;
 use round::{Job, Outcomes, PartialPack, RebuildEvent, Round};
 use schedule::{Order, Schedule, Short};
 use survey::{SheetCheck, Source, Survey};
+use sustain_base::error_chain;
 use work::Work;
 
 /// Interval between checks for slow peers and for cancellation.

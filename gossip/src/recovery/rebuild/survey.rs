@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::limits::{MESSAGE_PACKS_MAX, MESSAGE_SHEETS_MAX};
 use sustain_proto::wire::{HeldFragments, Request, Response};
 use sustain_proto::{NodeId, PackId, PackRef, Sheet};
-use sustain_store::error_chain;
 use tokio::task::JoinSet;
 
 use super::lanes::Holders;

@@ -1,7 +1,7 @@
 //! Starts disk jobs and handles their results.
 
+use sustain_base::error_chain;
 use sustain_proto::{PackId, SnapshotId};
-use sustain_store::error_chain;
 
 use super::disk_errors::Written;
 use super::disk_queue::Start;

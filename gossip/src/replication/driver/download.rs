@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use sustain_base::error_chain;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::wire::{Denial, Granted, Request as WireRequest, Response};
 use sustain_proto::{NodeId, PackRef};
-use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::disk_errors::Written as Kind;

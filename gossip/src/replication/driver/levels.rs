@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_proto::{ServiceName, SnapshotId};
-use sustain_store::{Store, error_chain};
+use sustain_store::Store;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
+use sustain_base::error_chain;
 use sustain_proto::wire::Lane;
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::error_chain;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

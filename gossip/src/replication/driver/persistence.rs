@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use sustain_base::error_chain;
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
-use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::disk_errors::Written;

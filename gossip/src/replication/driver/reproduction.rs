@@ -10,8 +10,9 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_proto::{Held, NodeId, PackId, PackRef, ServiceName};
-use sustain_store::{ForeignError, Reproduction, Store, behind, error_chain};
+use sustain_store::{ForeignError, Reproduction, Store, behind};
 use tokio::sync::OnceCell;
 
 use crate::limits;

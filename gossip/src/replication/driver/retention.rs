@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{Cut, Held, NodeId, PackRef, ServiceName, Term, TermOrigin};
-use sustain_store::error_chain;
 
 use super::event_loop::EventLoop;
 use super::{Input, Listed};

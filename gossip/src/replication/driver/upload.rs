@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use quinn::SendStream;
+use sustain_base::error_chain;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Ask, Denial, Granted, Lane, Response};
-use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::Input;

@@ -31,7 +31,7 @@ pub struct Pack {
 }
 
 /// Selects a complete pack or one of its fragments.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Which {
     /// The complete pack.
     Whole,
@@ -40,7 +40,7 @@ pub enum Which {
 }
 
 /// The unit that is stored, requested and sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Part {
     /// The pack.
     pub pack: PackId,

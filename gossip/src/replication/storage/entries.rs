@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{Cut, Lineage, PackId, PackRef, ServiceName, SnapshotId, Term};
-use sustain_store::{SnapshotInfo, error_chain};
+use sustain_store::SnapshotInfo;
 
 use super::catalog_index::CatalogIndex;
 use super::describe::Describer;

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sustain_base::error_chain;
 use sustain_proto::{PackId, ServiceName, SnapshotId};
-use sustain_store::{ImportError, error_chain};
+use sustain_store::ImportError;
 
 use super::ReplicaStore;
 use super::catalog_index::{CatalogIndex, ImportCandidate};

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{PackId, PackRef, ServiceName};
-use sustain_store::error_chain;
 
 use super::catalog_index::CatalogIndex;
 use super::{ReplicaStore, ReplicaStoreError};

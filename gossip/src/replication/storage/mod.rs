@@ -45,7 +45,7 @@ use sustain_store::{Appended, Fragments, Store, StoredSheet};
 
 use crate::limits;
 use crate::replication::logic::{Catalog, Claim, Pack, Part, PersistedState, Which};
-use crate::transfer::list_cache::ListCache;
+use crate::transfer::list_cache::{ListCache, list_cache};
 use catalog_index::CatalogIndex;
 use catalog_log::CatalogLog;
 pub(crate) use entries::EntriesRequest;
@@ -133,7 +133,7 @@ impl ReplicaStore {
             refused: Mutex::default(),
             delayed: Mutex::default(),
             dropped: Mutex::default(),
-            lists: ListCache::default(),
+            lists: list_cache(),
             importing: Mutex::default(),
         };
         for service in &replica.known().services() {
@@ -196,7 +196,7 @@ impl ReplicaStore {
         }
         if let Err(error) = self.release_manifests(service) {
             // Their fragments take up space until the next attempt.
-            let error = sustain_store::error_chain(&error);
+            let error = sustain_base::error_chain(&error);
             tracing::warn!(%service, error, "could not release unneeded manifests; will retry");
         }
     }

@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::{FragmentId, GroupList, GroupValue};
-use sustain_store::error_chain;
 
 use super::incoming::PartList;
 use super::{ReplicaStore, ReplicaStoreError};
@@ -20,7 +20,7 @@ impl ReplicaStore {
             None => match self.compute_list(part, pack)? {
                 Some(values) => {
                     let values = Arc::new(values);
-                    self.lists.put(*part, values.clone());
+                    self.lists.insert(*part, values.clone());
                     values
                 }
                 None => return Ok(None),
@@ -72,7 +72,7 @@ impl ReplicaStore {
 
     /// Quarantines a pack whose file does not match its id.
     fn quarantine_pack(&self, part: &Part) -> Result<(), ReplicaStoreError> {
-        self.lists.forget(part);
+        self.lists.remove(part);
         self.store.set_aside_if_damaged(part.pack)?;
         Ok(())
     }

@@ -22,7 +22,7 @@ impl ReplicaStore {
             self.appended.lock().remove(part);
             self.waiting.lock().remove(part);
             self.synced.lock().remove(part);
-            self.lists.forget(part);
+            self.lists.remove(part);
             match part.which {
                 Which::Whole => _ = whole.insert(part.pack),
                 Which::Fragment(index) => _ = fragments.insert((part.pack, index)),

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::SnapshotId;
-use sustain_store::{Appended, GroupReceiver, error_chain};
+use sustain_store::{Appended, GroupReceiver};
 
 use super::incoming::{Kind, PartReceiver};
 use super::{ReplicaStore, ReplicaStoreError};

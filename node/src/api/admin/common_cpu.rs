@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_gossip::PeerStatus;
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{Capability, ServiceName};
-use sustain_store::error_chain;
 use sustain_vmdriver::{Accel, CPU_PORTABLE, CheckError, CommonCpu, MachineSpec, host_cpu};
 
 use super::catch_up::wait_for_peers;

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_gossip::{ErrorKind, GatherError, GatherReport};
 use sustain_proto::{Held, ServiceName, SnapshotId};
-use sustain_store::{Progress, SnapshotInfo, SnapshotReader, error_chain};
+use sustain_store::{Progress, SnapshotInfo, SnapshotReader};
 use tokio::sync::oneshot;
 
 use super::catch_up::wait_for_peers;

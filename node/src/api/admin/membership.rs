@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{ErrorKind, MembershipError, Peer, Ports, Restriction, is_witness};
 use sustain_proto::join::Token;
 use sustain_proto::limits::DOMAIN_BYTES_MAX;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{Capability, NodeId, ServiceName};
-use sustain_store::error_chain;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::forecast::Forecast;

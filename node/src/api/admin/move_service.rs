@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::error_chain;
 
 use super::drain::is_drained;
 use super::membership::{is_named, require_secret};

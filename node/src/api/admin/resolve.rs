@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_proto::wire::{Call, Reply, Resolution};
 use sustain_proto::{Held, PinName, ServiceName, SnapshotId, Term};
-use sustain_store::{ReadError, error_chain};
+use sustain_store::ReadError;
 use tokio::time::{Instant, sleep};
 
 use super::membership::require_secret;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_proto::{Capability, ServiceName};
-use sustain_store::error_chain;
 
 use super::dispatch::Handlers;
 use super::lifecycle::{control, handle_with_key, run, run_as};

@@ -14,9 +14,9 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{Held, NodeId, ServiceName, Term};
-use sustain_store::error_chain;
 use tokio::time::Instant;
 
 use crate::api::admin::AdminState;

@@ -1,8 +1,8 @@
 //! The concerns about keys: those that the archive needs and no recovery file has, and those that a removed node knows.
 //! A removed node may also have been the only one that archived.
 
+use sustain_base::error_chain;
 use sustain_proto::NodeId;
-use sustain_store::error_chain;
 use tokio::time::sleep;
 
 use super::concern::{Concern, Impact};

@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
+use sustain_base::{error_chain, replace_file};
+use sustain_gossip::{Cluster, PeerStatus, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{CapabilitySet, NodeId, ServiceName, StoreFormat};
-use sustain_store::{ASSUMED_FORMAT, Capabilities, OpenError, Store, StoreOptions, error_chain};
+use sustain_store::{ASSUMED_FORMAT, Capabilities, OpenError, Store, StoreOptions};
 use tokio::task::JoinSet;
 
 use super::capabilities;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use sustain_proto::human::counted;
 use sustain_proto::{PackId, ServiceName};
-use sustain_store::{BadPack, Depth, Pace, Progress, Store, VerifyError, VerifyOptions, error_chain};
+use sustain_store::{BadPack, Depth, Pace, Progress, Store, VerifyError, VerifyOptions};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -35,6 +35,7 @@ pub(crate) use losses::pins_of_losses;
 use reinstated::Reinstated;
 pub use status::ScrubStatus;
 pub(crate) use status::ScrubWatch;
+use sustain_base::error_chain;
 use timing::{Passes, Retries, rate, wait_ms};
 
 /// Where a pack may still be if no peer supplies it.

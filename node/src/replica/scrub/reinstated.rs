@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use sustain_base::error_chain;
 use sustain_proto::{PackId, ServiceName};
-use sustain_store::{BadPack, Store, error_chain};
+use sustain_store::{BadPack, Store};
 
 use super::ScrubWatch;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::{Console, ControlError};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};

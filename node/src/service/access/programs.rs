@@ -8,7 +8,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::{Console, GuestAgent, GuestCommand, GuestError, GuestProgram, Power};
 use tokio::sync::watch;
 use tokio::time::timeout;

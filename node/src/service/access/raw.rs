@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, IncomingForward};
 use sustain_proto::{InputPart, NodeId};
-use sustain_store::error_chain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 

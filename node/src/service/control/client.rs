@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{ServiceName, Term};
-use sustain_store::{Store, error_chain};
+use sustain_store::Store;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::envelope::{Exchange, PAYLOAD_BYTES_MAX, Rejection, Topic};

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::{GuestCommand, GuestError, GuestExit};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt};
+use sustain_base::error_chain;
 use sustain_log::Entry;
 use sustain_proto::{SnapshotId, Term};
-use sustain_store::error_chain;
 use sustain_vmdriver::{Vm, VmState};
 use tokio::sync::oneshot;
 

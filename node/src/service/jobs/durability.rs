@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use sustain_base::error_chain;
 use sustain_gossip::{BranchView, Retain};
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{Lineage, NodeId, SnapshotId, Term, TermOrigin};
-use sustain_store::error_chain;
 
 use super::Context;
 use super::merge::Merger;

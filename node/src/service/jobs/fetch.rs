@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, ErrorKind, GatherError, RemoteSnapshot, Started};
 use sustain_proto::{RegionName, ServiceName, SnapshotId, Term};
-use sustain_store::{NoProgress, SnapshotInUse, Store, error_chain};
+use sustain_store::{NoProgress, SnapshotInUse, Store};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{ErrorKind, RequestError};
 use sustain_log::Position;
 use sustain_proto::wire::{BranchReport, Call, Cursor, Reply, Request, Response};
 use sustain_proto::{NodeId, Term, TermOrigin};
-use sustain_store::error_chain;
 use tokio_util::task::TaskTracker;
 
 use super::Context;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sustain_gossip::replace_file;
+use sustain_base::replace_file;
 use tokio_util::task::TaskTracker;
 
 #[derive(Debug)]

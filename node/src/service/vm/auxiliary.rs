@@ -4,9 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use sustain_base::error_chain;
 use sustain_log::Entry;
 use sustain_proto::SnapshotId;
-use sustain_store::{NoProgress, SnapshotInUse, error_chain};
+use sustain_store::{NoProgress, SnapshotInUse};
 use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
 use super::boot::boot_if_cut;

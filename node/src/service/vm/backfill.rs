@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{ChunkId, PackRef, SnapshotId, VersionedManifest};
-use sustain_store::{Capabilities, NoProgress, RemoteChunks, SnapshotReader, error_chain};
+use sustain_store::{Capabilities, NoProgress, RemoteChunks, SnapshotReader};
 use sustain_vmdriver::disk::Unavailable;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;

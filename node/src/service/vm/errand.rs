@@ -4,7 +4,7 @@ use std::io;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, Power, Vm};
 use tokio::sync::oneshot;
 

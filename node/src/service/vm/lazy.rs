@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
+use sustain_base::error_chain;
 use sustain_gossip::RemoteSnapshot;
 use sustain_log::Changes;
 use sustain_proto::{RegionName, SnapshotId, chunk_bytes_at};
-use sustain_store::{ChunkRead, ReadError, error_chain};
+use sustain_store::{ChunkRead, ReadError};
 use sustain_vmdriver::REGION_DISK;
 use sustain_vmdriver::disk::{Abandoned, BlockSource, ChunkContent, SnapshotBlocks, Unavailable};
 use tokio::sync::mpsc;

@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
+use sustain_base::error_chain;
 use sustain_proto::PinName;
-use sustain_store::error_chain;
 
 use super::messages::VmReport;
 use super::running::Position;

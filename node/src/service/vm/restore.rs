@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+use sustain_base::error_chain;
 use sustain_gossip::{GatherError, RemoteSnapshot};
 use sustain_log::{Overlay, ReplayError};
 use sustain_proto::SnapshotId;
-use sustain_store::{ErrorKind, RestoreError, error_chain};
+use sustain_store::{ErrorKind, RestoreError};
 use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, REGION_RAM, RestoreMode, StartError};
 
 use super::cancel::Cancel;

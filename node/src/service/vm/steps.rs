@@ -5,9 +5,9 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{Held, SnapshotId};
-use sustain_store::error_chain;
 use sustain_vmdriver::{PortForward, Power, RestoreMode, Vm};
 
 use super::boot::{boot_as_before, boot_as_configured, boot_if_cut, former_machine};

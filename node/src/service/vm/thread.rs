@@ -9,9 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use sustain_base::error_chain;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
-use sustain_store::error_chain;
 use sustain_vmdriver::{
     ChannelEnd, ChannelLink, GuestError, KernelState, PortReader, Power, RestoreMode, SharedHold, StartError,
     Vm, remove_left_behind,

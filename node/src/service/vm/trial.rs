@@ -3,7 +3,7 @@
 //! During the trial of a new version, the VM takes no snapshot and no checkpoint. The state from before the update thus
 //! stays the newest one on every node, and any failure of this node undoes the update without a record of it.
 
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::Power;
 
 use super::messages::VmReport;

@@ -8,7 +8,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use sustain_store::{Progress, close_file};
+use sustain_base::close_file;
+use sustain_store::Progress;
 
 use super::destination::Destination;
 use super::error::{FileError, Remarks};

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::RegionName;
 use sustain_proto::human::quoted;
-use sustain_store::{SnapshotReader, error_chain};
+use sustain_store::SnapshotReader;
 
 use super::copy::stream;
 use super::error::{DiskError, FileError};

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+use sustain_base::error_chain;
 use sustain_proto::human::{quoted, quoted_path};
-use sustain_store::error_chain;
 
 use super::volume::Volume;
 use crate::ext4::Ext4Fault;

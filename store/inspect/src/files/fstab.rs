@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use sustain_base::unescape_mount_field;
+
 use crate::limits;
 
 /// The types of the kernel's own file systems, in which nobody keeps files.
@@ -62,7 +64,10 @@ pub(super) fn parse(table: &[u8]) -> Vec<Line> {
 }
 
 fn line(bytes: &[u8]) -> Option<Line> {
-    let mut fields = bytes.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty()).map(unescaped);
+    let mut fields = bytes
+        .split(u8::is_ascii_whitespace)
+        .filter(|field| !field.is_empty())
+        .map(|field| unescape_mount_field(field).into_vec());
     let source = fields.next().filter(|source| !source.starts_with(b"#"))?;
     let point = PathBuf::from(OsString::from_vec(fields.next()?));
     let kind = String::from_utf8(fields.next().unwrap_or_default()).unwrap_or_default();
@@ -105,25 +110,6 @@ fn device(text: &str) -> Source {
         None if text.starts_with("/dev/") => Source::Device,
         None => Source::Elsewhere,
     }
-}
-
-/// Replaces each backslash with three octal digits by that byte.
-fn unescaped(mut field: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::new();
-    while let Some((first, rest)) = field.split_first() {
-        let digits = rest.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) if *first == b'\\' => {
-                plain.push(byte);
-                field = &rest[3..];
-            }
-            _ => {
-                plain.push(*first);
-                field = rest;
-            }
-        }
-    }
-    plain
 }
 
 #[cfg(test)]

@@ -12,8 +12,9 @@ use fuser::{
     Request, Whence,
 };
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_proto::SnapshotId;
-use sustain_store::{ErrorKind, ReadError, error_chain};
+use sustain_store::{ErrorKind, ReadError};
 
 use super::handles::{Handle, Handles};
 use super::inodes::{InodeFault, Inodes};

@@ -19,9 +19,7 @@ const SOCKET_VARIABLE: &str = "_FUSE_COMMFD";
 
 /// The helper's name, if it is in `PATH`.
 pub(crate) fn find() -> Option<&'static str> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories: Vec<_> = std::env::split_paths(&path).collect();
-    PROGRAMS.into_iter().find(|program| directories.iter().any(|directory| directory.join(program).is_file()))
+    PROGRAMS.into_iter().find(|program| which::which(program).is_ok())
 }
 
 /// Runs the helper with these mount options and returns the FUSE channel.

@@ -151,7 +151,7 @@ impl Drop for Mount {
         if (self.session.is_some() || self.watcher.is_some())
             && let Err(error) = self.shut_down()
         {
-            tracing::warn!(error = sustain_store::error_chain(&error), "could not unmount");
+            tracing::warn!(error = sustain_base::error_chain(&error), "could not unmount");
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+use sustain_base::unescape_mount_field;
 
 use super::error::MountError;
 use super::unmount::unmount;
@@ -81,30 +81,14 @@ fn source_in(mounts: &[u8], path: &Path) -> Option<String> {
     let mut found = None;
     for line in mounts.split(|byte| *byte == b'\n') {
         let mut fields = line.split(|byte| *byte == b' ');
-        if fields.nth(4).is_none_or(|at| unescape(at) != path.as_os_str().as_bytes()) {
+        if fields.nth(4).is_none_or(|at| unescape_mount_field(at) != path.as_os_str()) {
             continue;
         }
         // The file system type and the source follow the `-` separator.
         let source = fields.skip_while(|field| *field != b"-").nth(2);
-        found = source.map(|source| String::from_utf8_lossy(&unescape(source)).into_owned());
+        found = source.map(|source| unescape_mount_field(source).to_string_lossy().into_owned());
     }
     found
-}
-
-/// `mountinfo` escapes spaces, tabs, newlines and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let [first, tail @ ..] = rest {
-        if let (b'\\', [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', tail @ ..]) = (*first, tail) {
-            plain.push((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'));
-            rest = tail;
-        } else {
-            plain.push(*first);
-            rest = tail;
-        }
-    }
-    plain
 }
 
 #[cfg(test)]

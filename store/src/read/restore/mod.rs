@@ -22,7 +22,7 @@ use super::chunk_reader::{ChunkReader, Chunks};
 use super::content::data_bytes;
 use super::reader::SnapshotReader;
 use super::view::{View, chunks_in, positions_of};
-use crate::error::{ErrorKind, Fault, ReadError, error_chain, io_kind};
+use crate::error::{ErrorKind, Fault, ReadError, io_kind};
 use crate::format::node::WIDTH;
 use crate::limits;
 use crate::state::catalog::Catalog;
@@ -30,6 +30,7 @@ use crate::state::catalog::bad_packs::quarantine_found;
 use crate::state::packs::block_cache::BlockCache;
 use crate::sys::parallel::{Pace, for_each_batch};
 use crate::sys::progress::Progress;
+use sustain_base::error_chain;
 use target::RestoreTarget;
 
 /// The result of a restore.

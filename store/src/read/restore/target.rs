@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock, linkat};
+use sustain_base::finish_file;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName};
 
 use super::device;
 use super::write_back::WriteBack;
-use crate::sys::close::finish_file;
 
 /// Provides the file for each region of a restore.
 pub trait RestoreTarget: Sync {

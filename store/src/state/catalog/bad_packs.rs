@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_proto::{PackId, PackRef, ServiceName, SnapshotId};
 
 use super::Catalog;
 use super::commit::Commit;
 use super::paging::lose;
 use super::view::{Snapshot, State};
-use crate::error::{Fault, ReadError, error_chain};
+use crate::error::{Fault, ReadError};
 use crate::state::journal::contents::Changes;
 use crate::state::packs::quarantine;
 use crate::sys::layout::Layout;

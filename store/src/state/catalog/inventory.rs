@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::RwLock;
+use sustain_base::error_chain;
 use sustain_proto::limits::PAGE_BYTES_MAX;
 use sustain_proto::{PackId, PackPage, PackRef};
 
-use crate::error::{Fault, error_chain};
+use crate::error::Fault;
 use crate::state::journal::contents::{Changes, Paging, paired, update};
 use crate::state::packs::file::PackFile;
 use crate::sys::disk::Disk;

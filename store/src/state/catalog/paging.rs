@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{PackId, PackRef};
 
 use super::Catalog;
 use super::inventory::Turnover;
 use super::view::{Snapshot, State};
-use crate::error::{Fault, error_chain};
+use crate::error::Fault;
 use crate::state::journal::contents::{Changes, paired};
 
 /// The packs that a page lists.

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use crate::error::{DiskContext, ErrorKind, Fault, error_chain, is_no_file};
+use sustain_base::error_chain;
+
+use crate::error::{DiskContext, ErrorKind, Fault, is_no_file};
 use crate::limits;
 use crate::sys::disk::{Disk, DiskFile, DiskLock};
 use crate::sys::layout::Layout;

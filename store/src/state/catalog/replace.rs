@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{PackRef, SnapshotId};
 
 use super::Catalog;
@@ -11,7 +12,7 @@ use super::commit::Commit;
 use super::paging::Named;
 use super::processes::OtherProcesses;
 use super::view::{IN_DOUBT, Snapshot, State};
-use crate::error::{Fault, error_chain};
+use crate::error::Fault;
 use crate::limits;
 use crate::state::journal::contents::{Changes, Contents};
 

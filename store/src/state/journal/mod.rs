@@ -378,7 +378,7 @@ impl Journal {
             Ok(Loaded::Intact(_, contents)) => Ok(*contents),
             Ok(Loaded::Missing) => Err("the file is missing".to_owned()),
             Ok(Loaded::Damaged(reason)) => Err(reason),
-            Err(fault) => Err(crate::error::error_chain(&fault)),
+            Err(fault) => Err(sustain_base::error_chain(&fault)),
         }
     }
 }

@@ -10,13 +10,14 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use sustain_proto::{KeyId, Manifest, ServiceName, StoreFormat};
 
-use crate::error::{Fault, error_chain};
+use crate::error::Fault;
 use crate::format::secret::{Secret, Secrets};
 use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use source::{ClusterKeys, Note, change_note};
+use sustain_base::error_chain;
 
 /// The keys of an open store. `ring` is a leaf lock: no other lock is taken while it is held.
 #[derive(Debug, Default)]

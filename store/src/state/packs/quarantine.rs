@@ -13,10 +13,11 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use sustain_base::error_chain;
 use sustain_proto::PackId;
 
 use super::PackStore;
-use crate::error::{DiskContext, Fault, error_chain};
+use crate::error::{DiskContext, Fault};
 use crate::limits;
 use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;

@@ -9,8 +9,9 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
+use sustain_base::error_chain;
 use sustain_proto::{PackId, SnapshotId};
-use sustain_store::{NoProgress, Progress, Store, error_chain};
+use sustain_store::{NoProgress, Progress, Store};
 
 use super::{Base, is_complete, open_on, pack, pack_bytes, receive};
 use crate::common::*;

@@ -102,7 +102,7 @@ pub(crate) struct World {
 pub(crate) type Failed = String;
 
 fn failed(error: impl std::error::Error) -> Failed {
-    sustain_store::error_chain(&error)
+    sustain_base::error_chain(&error)
 }
 
 impl World {

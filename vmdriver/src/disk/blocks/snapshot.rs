@@ -112,5 +112,5 @@ impl BlockSource for SnapshotBlocks {
 }
 
 fn unavailable(error: &ReadError) -> Unavailable {
-    Unavailable::new(sustain_store::error_chain(error))
+    Unavailable::new(sustain_base::error_chain(error))
 }

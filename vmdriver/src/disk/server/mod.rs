@@ -81,7 +81,7 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             match engine.freeze(layer, streams) {
                 Ok((active, stream_end)) => Reply::Frozen { active, stream_end },
                 Err(FreezeError::Busy) => Reply::Busy,
-                Err(error) => Reply::Refused { reason: sustain_store::error_chain(&error) },
+                Err(error) => Reply::Refused { reason: sustain_base::error_chain(&error) },
             }
         }
         Request::Fold { layer } => {

@@ -9,7 +9,6 @@ mod history;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use sustain_store::error_chain;
 
 use super::agent::{Agent, AgentError};
 use crate::driver::brakes::Brake;
@@ -22,6 +21,7 @@ use crate::limits::{
 
 use correction::ClockError;
 pub(crate) use history::ClockHistory;
+use sustain_base::error_chain;
 
 /// One guest's clock, shared by the VM's thread and the thread that runs [`Clock::maintain`].
 #[derive(Debug, Default)]

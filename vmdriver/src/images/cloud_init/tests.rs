@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Read;
 
 use proptest::prelude::*;
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_testkit::host::tool;
 
 use super::*;

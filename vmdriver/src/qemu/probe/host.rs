@@ -1,6 +1,6 @@
 //! Checks the host's requirements for a VM: a QEMU binary, its version, the guest's files and free memory.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,7 +10,7 @@ use sustain_proto::human::Size;
 use crate::error::CheckError;
 use crate::limits;
 use crate::spec::MachineSpec;
-use crate::sys::host::{is_program, memory_available};
+use crate::sys::host::memory_available;
 use crate::sys::process::run_for_output;
 
 /// The default program, looked up in `PATH`.
@@ -33,9 +33,8 @@ pub(crate) fn find_qemu(spec: &MachineSpec) -> Result<PathBuf, CheckError> {
         let source = io::Error::new(io::ErrorKind::Unsupported, why);
         return Err(CheckError::Qemu { path: wanted, source });
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
     // Absolute, because QEMU runs in the VM's directory.
-    let found = find_program(&wanted, &path)
+    let found = find_program(&wanted)
         .and_then(std::path::absolute)
         .map_err(|source| CheckError::Qemu { path: wanted, source })?;
     // A process whose executable is unreadable cannot open its own descriptors through /proc, as guest memory
@@ -49,17 +48,10 @@ pub(crate) fn find_qemu(spec: &MachineSpec) -> Result<PathBuf, CheckError> {
 }
 
 /// Looks up a bare name in the search path. Any other value is used as a path.
-fn find_program(wanted: &Path, search_path: &OsStr) -> io::Result<PathBuf> {
+fn find_program(wanted: &Path) -> io::Result<PathBuf> {
     let is_bare = wanted.components().count() == 1 && !wanted.has_root();
-    let candidates: Vec<PathBuf> = if is_bare {
-        std::env::split_paths(search_path).map(|dir| dir.join(wanted)).collect()
-    } else {
-        vec![wanted.to_owned()]
-    };
-    candidates.into_iter().find(|candidate| is_program(candidate)).ok_or_else(|| {
-        let place = if is_bare { "no such program in PATH" } else { "no such program" };
-        io::Error::new(io::ErrorKind::NotFound, place)
-    })
+    let place = if is_bare { "no such program in PATH" } else { "no such program" };
+    which::which(wanted).map_err(|_| io::Error::new(io::ErrorKind::NotFound, place))
 }
 
 /// Whether this QEMU version is supported.
@@ -170,11 +162,10 @@ mod tests {
 
     #[test]
     fn programs_are_found_by_name_or_by_path() {
-        let path = OsStr::new("/nowhere:/bin:/usr/bin");
-        assert_eq!(find_program(Path::new("sh"), path).unwrap(), Path::new("/bin/sh"));
-        assert_eq!(find_program(Path::new("/bin/sh"), OsStr::new("")).unwrap(), Path::new("/bin/sh"));
+        assert!(find_program(Path::new("sh")).unwrap().ends_with("bin/sh"));
+        assert_eq!(find_program(Path::new("/bin/sh")).unwrap(), Path::new("/bin/sh"));
         for missing in ["no-such-program", "/nowhere/sh", "/bin", "/etc/passwd", ""] {
-            assert!(find_program(Path::new(missing), path).is_err(), "{missing:?}");
+            assert!(find_program(Path::new(missing)).is_err(), "{missing:?}");
         }
     }
 

@@ -160,9 +160,9 @@ impl World {
         self.open = None;
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         let store = try_open_store(&disk, Path::new("/store"), KeySource::Given([3; 32]));
-        let store = store.map_err(|error| sustain_store::error_chain(&error))?;
+        let store = store.map_err(|error| sustain_base::error_chain(&error))?;
         let (replica, persisted) = ReplicaStore::open(store.clone(), node(2), Path::new("/kept"))
-            .map_err(|error| sustain_store::error_chain(&error))?;
+            .map_err(|error| sustain_base::error_chain(&error))?;
         self.open = Some((store, replica));
         Ok(persisted)
     }
@@ -294,7 +294,7 @@ impl Plan {
         if matches!(step, Step::Reopen) {
             return world.open().map(|_| ());
         }
-        world.step(step).map_err(|error| sustain_store::error_chain(&error))
+        world.step(step).map_err(|error| sustain_base::error_chain(&error))
     }
 
     /// Runs the script with a fault at call `nth`. Returns whether the fault was reached.

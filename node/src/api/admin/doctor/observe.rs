@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use procfs::{Current, Meminfo};
 use rustix::fs::StatVfsMountFlags;
+use sustain_base::error_chain;
 use sustain_gossip::{KeyError, NodeKey};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::Hardware;
-use sustain_store::error_chain;
 use sustain_vmdriver::limits::MEMORY_BYTES_MIN;
 use sustain_vmdriver::{
     Accel, CPU_DEFAULT, CheckError, DiskSpec, KvmState, MachineSpec, QemuDriver, VmDriver, find_ovmf,
@@ -138,9 +139,7 @@ fn qemu() -> (Result<Qemu, String>, Option<u64>) {
 }
 
 fn memory_of_host() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1_024)
+    Meminfo::current().ok()?.mem_available
 }
 
 fn first_line(program: &str, arguments: &[&str]) -> Result<String, String> {

@@ -1,16 +1,13 @@
 //! Finds out who holds the ports that a node needs.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+
+use procfs::net::{TcpState, UdpState};
+use procfs::process::{FDTarget, Process};
 
 use super::facts::{Port, PortState};
 use crate::config::{Config, ResolvedService};
-
-/// A table in `/proc/net`, and the state that a socket in it has while it waits for clients.
-type Protocol = (&'static str, &'static str);
-const TCP: Protocol = ("tcp", "0A");
-const UDP: Protocol = ("udp", "07");
 
 pub(super) fn observe(config: &Config, services: &[ResolvedService], is_running: bool) -> Vec<Port> {
     let cluster = config.listen.or_else(|| {
@@ -32,7 +29,7 @@ pub(super) fn observe(config: &Config, services: &[ResolvedService], is_running:
         address.map(|address| port(purpose.to_owned(), is_udp, address, is_running))
     });
     let mut ports: Vec<Port> = own.collect();
-    let [tcp, udp] = [TCP, UDP].map(|it| if is_running { own_listening_ports(it) } else { BTreeSet::new() });
+    let Listening { tcp, udp } = if is_running { own_listening_ports() } else { Listening::default() };
     if let Some(address) = config.dns.as_ref().map(|dns| dns.listen) {
         let found = port("DNS".to_owned(), false, address, tcp.contains(&address.port()));
         ports.push(Port { is_optional: true, ..found });
@@ -64,25 +61,26 @@ fn port(purpose: String, is_udp: bool, address: SocketAddr, is_ours: bool) -> Po
     Port { purpose, is_udp, address, state, is_optional: false }
 }
 
-/// The ports on which this process listens.
-fn own_listening_ports((table, state): Protocol) -> BTreeSet<u16> {
-    let descriptors = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let inode = |entry: fs::DirEntry| {
-        let target = fs::read_link(entry.path()).ok()?;
-        Some(target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned())
-    };
-    let ours: BTreeSet<String> = descriptors.filter_map(inode).collect();
-    let tables = ["", "6"]
-        .map(|family| fs::read_to_string(format!("/proc/self/net/{table}{family}")).unwrap_or_default());
-    let listeners = tables.iter().flat_map(|table| table.lines()).filter_map(|line| listener(line, state));
-    listeners.filter(|(_, inode)| ours.contains(*inode)).map(|(port, _)| port).collect()
+#[derive(Default)]
+struct Listening {
+    tcp: BTreeSet<u16>,
+    udp: BTreeSet<u16>,
 }
 
-/// The port and inode in a line of such a table, if its socket has this state.
-fn listener<'a>(line: &'a str, state: &str) -> Option<(u16, &'a str)> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let port = u16::from_str_radix(fields.get(1)?.rsplit_once(':')?.1, 16).ok()?;
-    (*fields.get(3)? == state).then_some((port, *fields.get(9)?))
+/// The ports on which this process listens.
+fn own_listening_ports() -> Listening {
+    let Ok(process) = Process::myself() else { return Listening::default() };
+    let ours: Vec<FDTarget> =
+        process.fd().into_iter().flatten().flatten().map(|found| found.target).collect();
+    let is_ours = |inode| ours.iter().any(|target| matches!(target, FDTarget::Socket(own) if *own == inode));
+    let tcp = [process.tcp(), process.tcp6()].into_iter().flatten().flatten();
+    let tcp = tcp.filter(|socket| socket.state == TcpState::Listen && is_ours(socket.inode));
+    let udp = [process.udp(), process.udp6()].into_iter().flatten().flatten();
+    let udp = udp.filter(|socket| socket.state == UdpState::Close && is_ours(socket.inode));
+    Listening {
+        tcp: tcp.map(|socket| socket.local_address.port()).collect(),
+        udp: udp.map(|socket| socket.local_address.port()).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -93,7 +91,7 @@ mod tests {
     fn only_listening_sockets_count_as_own_ports() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let ports = own_listening_ports(TCP);
+        let ports = own_listening_ports().tcp;
         assert!(ports.contains(&listener.local_addr().unwrap().port()));
         assert!(!ports.contains(&client.local_addr().unwrap().port()));
     }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, PacketSizes, PeerStatus, RequestError};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Reply};
-use sustain_store::error_chain;
 use tokio::task::JoinSet;
 
 use super::facts::{Facts, Peer, PeerState};

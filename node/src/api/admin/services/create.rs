@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_proto::Capability;
-use sustain_store::{Progress, error_chain};
+use sustain_store::Progress;
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
 

@@ -6,8 +6,9 @@ use std::path::Path;
 
 use axum::body::{Body, Bytes};
 use http_body_util::BodyExt;
+use sustain_base::error_chain;
 use sustain_proto::human::Size;
-use sustain_store::{Progress, error_chain};
+use sustain_store::Progress;
 use sustain_vmdriver::Firmware;
 use sustain_vmdriver::images::{self, BootSupport, Import, Source, SparseRead};
 use tokio::runtime::Handle;

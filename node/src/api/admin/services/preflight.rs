@@ -3,9 +3,9 @@
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::error_chain;
 use sustain_vmdriver::{CheckError, CheckReport};
 use tokio::task::JoinSet;
 

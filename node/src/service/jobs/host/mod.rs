@@ -7,9 +7,10 @@ mod reserve;
 
 use std::sync::Arc;
 
+use procfs::{Current, Uptime};
+use sustain_base::error_chain;
 use sustain_proto::wire::{Hardware, Readiness};
 use sustain_proto::{Held, NodeId, limits};
-use sustain_store::error_chain;
 use sustain_vmdriver::Accel;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
@@ -101,9 +102,7 @@ pub(crate) fn printable(text: &str) -> String {
 
 /// The time for which the host's processors have been idle, added over all of them; see `proc_uptime(5)`.
 fn idle_ms() -> Option<u64> {
-    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
-    let seconds: f64 = uptime.split_whitespace().nth(1)?.parse().ok()?;
-    Some((seconds * 1e3) as u64)
+    Some((Uptime::current().ok()?.idle * 1e3) as u64)
 }
 
 impl Host {

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_base::error_chain;
 use sustain_proto::human::Size;
-use sustain_store::{RESERVE_BYTES_MIN, error_chain};
+use sustain_store::RESERVE_BYTES_MIN;
 use sustain_vmdriver::{
     Accel, CheckError, CheckReport, ErrorKind, MachineSpec, SpaceReserve, VmDriver, check_lan_interface,
 };

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::{Cluster, ForwardStream};
 use sustain_log::{Election, Member, Reply, Request, encode};
 use sustain_proto::{NodeId, ServiceName, Term};
-use sustain_store::error_chain;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};

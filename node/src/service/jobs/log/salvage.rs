@@ -3,9 +3,10 @@
 use std::error::Error;
 use std::path::Path;
 
+use sustain_base::error_chain;
 use sustain_log::UnsavedTail;
 use sustain_proto::{ServiceName, Term, TermOrigin};
-use sustain_store::{PushLineage, PushRequest, Store, error_chain};
+use sustain_store::{PushLineage, PushRequest, Store};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 

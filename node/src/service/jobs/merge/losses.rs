@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::error_chain;
 use sustain_gossip::{BranchView, GatherError};
 use sustain_proto::{Held, SnapshotId, Term};
-use sustain_store::{NoProgress, error_chain};
+use sustain_store::NoProgress;
 
 use super::{Merger, absorb};
 use crate::config::Duration;

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::seq::IndexedRandom;
+use sustain_base::error_chain;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{Forks, Held, Lineage, SnapshotId, Stored, Term};
-use sustain_store::error_chain;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 

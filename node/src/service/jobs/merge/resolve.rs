@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use sustain_base::error_chain;
 use sustain_proto::wire::{Reply, Resolution, SnapshotSummary};
 use sustain_proto::{Held, PinName, SnapshotId, Stored, Term};
-use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::{Merger, absorb};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_gossip::Cluster;
 use sustain_proto::{NodeId, ServiceName};
-use sustain_store::error_chain;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;

@@ -1,7 +1,8 @@
 //! Compares the table of pins with the store. All of this blocks.
 
+use sustain_base::error_chain;
 use sustain_proto::{Held, PinName, ServiceName};
-use sustain_store::{PinError, Store, error_chain};
+use sustain_store::{PinError, Store};
 
 use crate::logic::pins::{Edit, Mirror, Pin, Stock};
 use crate::service::command::CheckedPins;

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::{Held, NodeId};
-use sustain_store::{NoProgress, error_chain};
+use sustain_store::NoProgress;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

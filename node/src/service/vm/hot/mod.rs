@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_proto::SnapshotId;
-use sustain_store::{ErrorKind, error_chain};
+use sustain_store::ErrorKind;
 
 use self::memory::ram_bytes;
 pub(super) use self::memory::{FollowedMemory, LoadedMemory, ram};

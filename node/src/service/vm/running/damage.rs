@@ -9,8 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sustain_base::error_chain;
 use sustain_proto::{Capability, Loss, PackId, PinName, RegionName, SnapshotId};
-use sustain_store::{ErrorKind, Push, Store, error_chain};
+use sustain_store::{ErrorKind, Push, Store};
 use sustain_vmdriver::REGION_DISK;
 
 use super::evicting::space_of;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sustain_base::error_chain;
 use sustain_proto::SnapshotId;
-use sustain_store::error_chain;
 use sustain_vmdriver::REGION_DISK;
 use sustain_vmdriver::disk::BlockSource;
 

@@ -2,7 +2,7 @@
 //!
 //! A guest that has shut down for this reason is still saved by cuts, so whichever node restores it boots it.
 
-use sustain_store::error_chain;
+use sustain_base::error_chain;
 use sustain_vmdriver::Power;
 
 use super::coverage::Coverage;

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use parking_lot::Mutex;
+use sustain_base::error_chain;
 use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::{Held, SnapshotId};
-use sustain_store::{PushReport, error_chain};
+use sustain_store::PushReport;
 use sustain_vmdriver::OutputHold;
 
 use super::coverage::Coverage;

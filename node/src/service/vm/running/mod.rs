@@ -17,10 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use sustain_base::error_chain;
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     Capabilities, Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions,
-    RebasePolicy, Retention, SnapshotInfo, Store, error_chain,
+    RebasePolicy, Retention, SnapshotInfo, Store,
 };
 use sustain_vmdriver::{
     GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, SnapshotTimings, Vm, VmState, WakeReport,

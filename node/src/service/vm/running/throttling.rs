@@ -1,9 +1,9 @@
 //! Slows down the guest of a synchronous service as its [`Throttle`](crate::logic::throttle::Throttle) decides, and
 //! pauses a guest with outbound access while its boot is replicated.
 
+use sustain_base::error_chain;
 use sustain_log::limits::{PAGE_BYTES, UNSAVED_CHUNKS_MAX};
 use sustain_proto::Capability;
-use sustain_store::error_chain;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
 use super::coverage::Coverage;

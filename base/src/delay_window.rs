@@ -31,6 +31,9 @@ const INITIAL_BYTES: u64 = 12_000;
 /// The smallest window. With fewer than two packets in flight, every acknowledgement is delayed.
 const WINDOW_BYTES_MIN: u64 = 3 * PACKET_BYTES;
 
+/// The largest window, which is what a peer buffers for a bulk connection.
+const WINDOW_BYTES_MAX: u64 = 16 << 20;
+
 /// The bytes per second that a connection keeps against any competition, so that replication never stops.
 const RATE_MIN: u64 = 16 << 10;
 
@@ -140,7 +143,7 @@ impl DelayWindow {
             false => (self.bytes * 7 / 8).max(self.bytes.min(INITIAL_BYTES)),
         };
         let floor = (RATE_MIN * round.least_us / 1_000_000).max(WINDOW_BYTES_MIN);
-        let most = u64::from(crate::limits::DATA_WINDOW_BYTES);
+        let most = WINDOW_BYTES_MAX;
         self.bytes = wanted.clamp(least, 2 * self.bytes).max(floor).min(most);
     }
 }
