@@ -570,6 +570,23 @@ impl Store {
         retire::retire_superseded(&self.parts.catalog, base)
     }
 
+    /// Applies [`retire_superseded`](Self::retire_superseded) to a service's newest base, if a rebase has made it.
+    ///
+    /// # Errors
+    /// If a push or a rebase is in progress, or the disk fails.
+    pub fn retire_older_generations(&self, service: &ServiceName) -> Result<RetireReport, RebaseError> {
+        let bases: Vec<_> =
+            self.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
+        let newest = bases.iter().rfind(|info| !info.came_from.is_empty()).filter(|_| bases.len() > 1);
+        let Some(base) = newest.map(|info| info.id) else { return Ok(RetireReport::default()) };
+        let report = self.retire_superseded(base)?;
+        let (dropped, kept, bytes) = (report.dropped.len(), report.kept.len(), report.bytes_freed);
+        if dropped + kept > 0 {
+            tracing::info!(%service, base = %base.short(), dropped, kept, bytes, "pruned an older generation");
+        }
+        Ok(report)
+    }
+
     /// Prunes snapshots of a service that other nodes hold, along with the packs that only they list. Keeps pinned
     /// snapshots, snapshots that the node `own` pushed and that are not yet durable, and the bases of all kept
     /// snapshots.

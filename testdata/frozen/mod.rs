@@ -10,11 +10,10 @@ fn lines(name: &str, samples: &[Vec<u8>]) -> String {
 /// The frozen samples of this name. `current` is what this build writes for the same values, and may differ.
 #[track_caller]
 pub(crate) fn samples(name: &str, current: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/frozen/bytes.txt");
     let bytes = |hex: &str| {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
     };
-    let text = std::fs::read_to_string(path).unwrap();
+    let text = include_str!("bytes.txt");
     let frozen: Vec<Vec<u8>> =
         text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).map(bytes).collect();
     assert!(

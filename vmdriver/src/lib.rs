@@ -50,7 +50,7 @@ mod sys;
 pub use command::{CommandDriver, CommandSettings, Verb};
 pub use disk::base_image::mark_disposable;
 pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
-pub use driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
+pub use driver::brakes::{Brakes, MemorySample};
 pub use driver::{
     ChannelEnd, CheckReport, Console, ConsoleOutput, FrozenRegion, GuestAgent, GuestCommand, GuestExit,
     GuestProgram, Hardware, Installation, KernelState, PortReader, Power, PreparedVm, ProgramOutput, Proof,
@@ -71,9 +71,9 @@ pub use run_dir::remove_left_behind;
 pub use spec::common_cpu::CommonCpu;
 pub use spec::hold::Passage;
 pub use spec::{
-    Accel, CPU_DEFAULT, CPU_PORTABLE, DiskChange, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT,
-    KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress, MachineSpec, OutputHold,
-    PortForward, Reach, SharedHold, SpecError,
+    Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,
+    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress, MachineSpec, OutputHold, PortForward, Reach,
+    SharedHold, SpecError,
 };
 pub use sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
 pub use sys::console::CONSOLE_FILE;

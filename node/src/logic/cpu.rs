@@ -1,6 +1,6 @@
 //! Judges how much processor time a guest wants, whether its host provides that, and whether a host has time to spare.
 
-use sustain_vmdriver::CpuTimes;
+use sustain_proto::CpuTimes;
 
 /// The least time between two measurements of a guest. It spans three periods of a control group's quota.
 const DEMAND_WINDOW_MS: u64 = 300;

@@ -14,7 +14,7 @@ use crate::limits;
 pub(crate) fn follow_rebase(store: &Store, service: &ServiceName) -> bool {
     let began = Instant::now();
     loop {
-        match retire(store, service) {
+        match store.retire_older_generations(service) {
             Ok(report) => return !(report.dropped.is_empty() && report.kept.is_empty()),
             // The operation that holds the store may predate the latest change, and no other trigger may come for a
             // long time.
@@ -27,17 +27,4 @@ pub(crate) fn follow_rebase(store: &Store, service: &ServiceName) -> bool {
             }
         }
     }
-}
-
-fn retire(store: &Store, service: &ServiceName) -> Result<RetireReport, RebaseError> {
-    let bases: Vec<_> =
-        store.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
-    let newest = bases.iter().rfind(|info| !info.came_from.is_empty()).filter(|_| bases.len() > 1);
-    let Some(base) = newest.map(|info| info.id) else { return Ok(RetireReport::default()) };
-    let report = store.retire_superseded(base)?;
-    let (dropped, kept, bytes) = (report.dropped.len(), report.kept.len(), report.bytes_freed);
-    if dropped + kept > 0 {
-        tracing::info!(%service, base = %base.short(), dropped, kept, bytes, "pruned an older generation");
-    }
-    Ok(report)
 }

@@ -51,18 +51,13 @@ async fn own_heads(
     let (store, service) = (store.clone(), service.clone());
     let listed = tokio::task::spawn_blocking(move || store.snapshots(Some(&service)));
     let stored: Vec<Stored> = match listed.await {
-        Ok(Ok(list)) => list.into_iter().map(stored).collect(),
+        Ok(Ok(list)) => list.into_iter().map(Stored::from).collect(),
         _ => Vec::new(),
     };
     let own = heads(&stored, &merged, &Lineage::default());
     let own = own.into_iter().map(|head| head.held.term).filter(|term| term.node == cluster.node_id());
     let origin = |term: Term| stored.iter().find(|one| one.summary.term == term)?.summary.origin;
     own.map(|term| (term, origin(term))).collect()
-}
-
-/// The part of a snapshot's metadata that determines ancestry.
-pub(crate) fn stored(info: SnapshotInfo) -> Stored {
-    Stored { summary: info.summary(), time_ms: info.time_ms, parents: info.parents }
 }
 
 async fn newest(store: &Store, service: &ServiceName) -> Option<SnapshotInfo> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId, Term, TermOrigin};
+use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId, Stored, Term, TermOrigin};
 
 use super::loaded::{base_of, usable, visible};
 use crate::error::{Fault, ReadError};
@@ -46,6 +46,13 @@ pub struct SnapshotInfo {
     pub level: Option<u32>,
     /// For a base, the snapshots from which a rebase made it.
     pub came_from: Vec<SnapshotId>,
+}
+
+/// The part of a snapshot's metadata that determines ancestry.
+impl From<SnapshotInfo> for Stored {
+    fn from(info: SnapshotInfo) -> Self {
+        Self { summary: info.summary(), time_ms: info.time_ms, parents: info.parents }
+    }
 }
 
 impl SnapshotInfo {

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
+use sustain_proto::{Brake, CpuTimes, Work};
 
 use super::chassis::Chassis;
 use super::launch::Machine;
 use crate::disk::{Disk, Traffic};
-use crate::driver::brakes::{Brake, CpuTimes, Work};
 use crate::limits::{QMP_COMMAND_TIMEOUT, TRIMMED_BYTES_MAX, WATCHED_COPY_BYTES_MAX};
 use crate::memory::page_set::PAGE_BYTES;
 use crate::memory::tracking::Rations;

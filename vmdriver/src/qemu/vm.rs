@@ -12,6 +12,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_proto::{Brake, CpuTimes, Work};
+
 use super::boot_files::BootFile;
 use super::chassis::Chassis;
 use super::device_header::MachineDescription;
@@ -20,7 +22,7 @@ use super::plan::{Plan, Qemu};
 use super::running::Running;
 use super::{disk, probe};
 use crate::disk::{BlockSource, Disk, DiskError};
-use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
+use crate::driver::brakes::{Brakes, MemorySample};
 use crate::driver::{
     ChannelEnd, Console, GuestAgent, Hardware, KernelState, PortReader, Power, REGION_DEVICE, ResumeTimings,
     SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, WriteSource, milliseconds,

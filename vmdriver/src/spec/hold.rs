@@ -3,6 +3,8 @@
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};
 
+use sustain_proto::DiskChange;
+
 /// Delays a guest's output until a checkpoint that includes it is committed.
 pub trait OutputHold: Send + Sync + Debug {
     /// Returns the ticket of the checkpoint that the guest's output so far must wait for, and requests that checkpoint.
@@ -38,15 +40,6 @@ pub trait OutputHold: Send + Sync + Debug {
     fn request_bytes_max(&self) -> u64 {
         u64::MAX
     }
-}
-
-/// A kind of change to a disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskChange {
-    /// The guest writes data.
-    Data,
-    /// The guest discards or zeroes blocks that had data.
-    Zeros,
 }
 
 /// An [`OutputHold`] in a spec. Two are equal if they are the same object.

@@ -14,11 +14,11 @@ use std::time::Duration;
 use crate::support::{
     BOOT_TIMEOUT, MEMORY_BYTES, Regions, ask, emulated_spec, set_load, spec, wait_for_agent, wait_for_boot,
 };
-use sustain_proto::RegionName;
+use sustain_proto::{Brake, RegionName};
 use sustain_store::RegionSource;
 use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
 use sustain_vmdriver::{
-    Brake, GuestCommand, MachineSpec, QemuDriver, RestoreMode, SnapshotError, SnapshotScope, SnapshotSink,
+    GuestCommand, MachineSpec, QemuDriver, RestoreMode, SnapshotError, SnapshotScope, SnapshotSink,
     SnapshotTimings, TrackingReport, Vm, VmDriver,
 };
 

@@ -4,7 +4,8 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sustain_vmdriver::{Accel, Brake, MachineSpec, QemuDriver, SnapshotScope, TrackingReport, VmDriver};
+use sustain_proto::Brake;
+use sustain_vmdriver::{Accel, MachineSpec, QemuDriver, SnapshotScope, TrackingReport, VmDriver};
 
 use crate::agent::run;
 use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};

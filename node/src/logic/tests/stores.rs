@@ -15,8 +15,6 @@ use sustain_store::{
 use super::merging::{check, inject_faults};
 use super::sim::cluster::{Cluster, NODES, id};
 use super::sim::merges::Content;
-use crate::replica::follow::follow_rebase;
-use crate::replica::retain::stored;
 
 /// A primary rebases after this many snapshots.
 const REBASE_AFTER: u32 = 6;
@@ -153,7 +151,7 @@ impl Stores {
             receiver.finish().unwrap();
         }
         to.import(&manifests).unwrap();
-        follow_rebase(to, &service());
+        to.retire_older_generations(&service()).unwrap();
         true
     }
 
@@ -172,7 +170,7 @@ impl Stores {
         for info in self.infos(node).into_iter().filter(is_durable) {
             self.of(node).mark_durable(info.id, LEVEL).unwrap();
         }
-        follow_rebase(self.of(node), &service());
+        self.of(node).retire_older_generations(&service()).unwrap();
     }
 
     /// Rebases onto the newest durable snapshot of a term, if that is due. Returns the old and new ID of each
@@ -205,7 +203,7 @@ impl Stores {
         let wanted = there.iter().filter(|info| !here.iter().any(|own| own.id == info.id));
         let wanted = wanted.filter(|info| !is_replaced(info) || !is_here(info));
         let wanted: Vec<SnapshotId> =
-            wanted.filter(|info| is_needed(&stored((*info).clone()))).map(|info| info.id).collect();
+            wanted.filter(|info| is_needed(&Stored::from((*info).clone()))).map(|info| info.id).collect();
         wanted.into_iter().for_each(|id| _ = self.copy(other, node, id));
         self.mark(node);
     }

@@ -6,7 +6,7 @@
 //! page that it has cleared, so a sample ages with the guest's processor time as well.
 
 use sustain_log::limits::PAGE_BYTES;
-use sustain_vmdriver::{Brake, Work};
+use sustain_proto::{Brake, Work};
 
 use crate::limits::{
     REREAD_MS, UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_MAX, UNSCANNED_BYTES_THROTTLED,

@@ -20,7 +20,7 @@ mod window;
 mod writes;
 
 use serde::{Deserialize, Serialize};
-use sustain_vmdriver::{Brake, PageRation, Work};
+use sustain_proto::{Brake, PageRation, Work};
 
 use self::estimate::Estimate;
 pub(crate) use self::estimate::{Sample, Sampling};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sustain_vmdriver::DiskChange;
+use sustain_proto::DiskChange;
 
 use super::{Backlog, Decision, NOTICEABLE_MS, Throttle, ThrottleCause};
 use crate::limits::{

@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use sustain_vmdriver::{DiskChange, is_test_switch_on};
+use sustain_proto::DiskChange;
+use sustain_vmdriver::is_test_switch_on;
 
 use super::cutter::Cutter;
 use crate::clock::boot_ms;

@@ -9,7 +9,6 @@ use sustain_store::{SnapshotInfo, Store};
 
 use crate::logic::Input;
 use crate::names::members_ever;
-use crate::replica::retain::stored;
 use crate::service::command::{Command, Listing};
 use crate::service::jobs::Context;
 
@@ -98,7 +97,7 @@ fn inherited(store: &Store, list: &[(SnapshotInfo, bool)], members: &BTreeSet<No
 
 /// A snapshot is listed even if part of its base is still on peers.
 fn listed((info, is_complete): (SnapshotInfo, bool)) -> Stored {
-    let mut stored = stored(info);
+    let mut stored = Stored::from(info);
     stored.summary.whole = is_complete;
     stored
 }

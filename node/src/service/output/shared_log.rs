@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sustain_log::{Leader, Pass, Reply, Request, Route, TailSize, ToReplica};
-use sustain_proto::{Held, NodeId, PackId, Term};
-use sustain_vmdriver::{DiskChange, Gateway, OutputHold, Passage, is_test_switch_on};
+use sustain_proto::{DiskChange, Held, NodeId, PackId, Term};
+use sustain_vmdriver::{Gateway, OutputHold, Passage, is_test_switch_on};
 use tokio::sync::watch;
 
 use super::waits::Waits;

@@ -6,10 +6,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use parking_lot::{FairMutex, Mutex};
+use sustain_proto::DiskChange;
 
 use super::wire::{HEAD_BYTES, Head, Kind, REPLY_BYTES, SOCKET, add_data, add_zeros};
 use crate::limits::{DISCARDS_PER_GRANT_MAX, DISK_BLOCK_BYTES, NBD_REQUEST_BYTES_MAX, STREAM_BYTES_MAX};
-use crate::spec::DiskChange;
 use crate::sys::unix_socket;
 
 /// The error of a write that the node has postponed until after a pause of the guest.

@@ -6,10 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use sustain_proto::DiskChange;
+
 use super::receiver::Receiver;
 use super::wire::{HEAD_BYTES, Head, Kind, REPLY_BYTES, SOCKET};
 use crate::limits::STREAM_READ_BUFFER_BYTES;
-use crate::spec::{DiskChange, OutputHold, SharedHold};
+use crate::spec::{OutputHold, SharedHold};
 use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
 

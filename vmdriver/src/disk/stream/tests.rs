@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use proptest::prelude::*;
+use sustain_proto::DiskChange;
 
 use super::client::HoldClient;
 use super::receiver::Receiver;
@@ -11,7 +12,7 @@ use super::server::serve;
 use super::wire::{self, Head, Kind};
 use crate::driver::Writes;
 use crate::limits::{DISCARDS_PER_GRANT_MAX, DISK_BLOCK_BYTES, STREAM_BLOCKS_MAX};
-use crate::spec::{DiskChange, OutputHold, SharedHold};
+use crate::spec::{OutputHold, SharedHold};
 use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
 

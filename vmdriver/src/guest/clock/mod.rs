@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::agent::{Agent, AgentError};
-use crate::driver::brakes::Brake;
 use crate::error::GuestError;
 use crate::limits::{
     CLOCK_AGENT_GRACE, CLOCK_ATTEMPTS_MAX, CLOCK_CHECK_INTERVAL, CLOCK_CHECK_INTERVAL_MIN,
@@ -22,6 +21,7 @@ use crate::limits::{
 use correction::ClockError;
 pub(crate) use history::ClockHistory;
 use sustain_base::error_chain;
+use sustain_proto::Brake;
 
 /// One guest's clock, shared by the VM's thread and the thread that runs [`Clock::maintain`].
 #[derive(Debug, Default)]

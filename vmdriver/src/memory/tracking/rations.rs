@@ -7,8 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_proto::PageRation;
+
 use self::ration::{CACHED_OFFSET, Ration, SLEPT_OFFSET, VARIABLE};
-use crate::driver::brakes::PageRation;
 use crate::limits::CPUS_MAX;
 use crate::memory::page_set::PAGE_BYTES;
 use crate::sys::confinement::{Confinement, Right};

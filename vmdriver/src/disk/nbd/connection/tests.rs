@@ -3,13 +3,15 @@
 use std::fs::File;
 use std::sync::Weak;
 
+use sustain_proto::DiskChange;
+
 use super::*;
 use crate::disk::nbd::slots::Slots;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::stack::Stack;
 use crate::disk::stream::client::HoldClient;
 use crate::disk::stream::server;
-use crate::spec::{DiskChange, OutputHold, SharedHold};
+use crate::spec::{OutputHold, SharedHold};
 use crate::sys::label::Label;
 
 const BYTES: u64 = 1 << 20;

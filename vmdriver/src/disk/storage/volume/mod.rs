@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use sustain_proto::DiskChange;
 
 use super::base::Base;
 use super::fetcher::Fetcher;
@@ -26,7 +27,6 @@ use super::trim_queue::TrimQueue;
 use super::view::{Location, View};
 use crate::disk::stream::client::{HoldClient, POSTPONED};
 use crate::limits::{DISK_BLOCK_BYTES, TRIM_PORTION_BYTES, WRITE_REPEAT_TIME};
-use crate::spec::DiskChange;
 
 /// Number of chunk locks. Chunks are assigned to them round-robin.
 const STRIPES: u64 = 64;
