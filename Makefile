@@ -387,7 +387,7 @@ SIM_ARGUMENTS = $(if $(SEED),,$(foreach slice,$(SLICES),$(or $(SIM.$(slice)),$(p
 .PHONY: sim
 sim: ## Simulate elections, and 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
 	$(if $(SEED),,$(if $(filter elections,$(SLICES)),SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
-		$(TEST) --lib -- --nocapture logic::tests::stores logic::tests::synchronous logic::branches))
+		$(TEST) --lib -- --nocapture tests::stores:: tests::synchronous:: branches::tests::))
 	$(if $(filter-out elections,$(SLICES)), \
 		cargo run --release $(CARGO_FLAGS) -p sustain-bench --example sim -- $(SIM_ARGUMENTS))
 

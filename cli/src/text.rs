@@ -1,6 +1,6 @@
 //! Formats values and tables for human-readable output.
 
-use sustain_node::logic::Role;
+use sustain_failover::Role;
 use sustain_proto::human::escaped;
 
 /// The name of a role in text output. JSON uses [`Role::as_str`].

@@ -1,5 +1,5 @@
-//! A sustain node: the failover state machine ([`logic`]) and the [`Daemon`] that connects it to the cluster, the
-//! store and the VM driver.
+//! A sustain node: the [`Daemon`] that connects the state machines of [`sustain_failover`] to the cluster, the store
+//! and the VM driver.
 //!
 //! The modules are layers, and each imports only those in earlier rows:
 //!
@@ -7,7 +7,6 @@
 //! |---|---|
 //! | [`limits`], [`clock`], `exit`, `failure`, `names` | bounds, time, exit codes, command errors, node names |
 //! | `blocking` | work on the blocking thread pool |
-//! | [`logic`] | elections, handover, branches and merges, without I/O |
 //! | [`config`] | the configuration file |
 //! | [`events`] | the event log |
 //! | [`definitions`] | the replicated definitions and keys of created services |
@@ -36,7 +35,6 @@ mod failure;
 mod frozen;
 mod hosting;
 pub mod limits;
-pub mod logic;
 mod names;
 mod ops;
 mod replica;
@@ -74,10 +72,6 @@ pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use definitions::stored::import_definition;
 pub use events::woken::Woken;
-pub use logic::pacing::PaceCause;
-#[cfg(any(test, feature = "testing"))]
-pub use logic::pins::fuzzing as pin_fuzzing;
-pub use logic::throttle::ThrottleCause;
 pub use ops::archived::{open_unlocked, read_archived, store_for};
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+pub use sustain_failover::limits::{
+    BACKLOG_DELAY_MS, COPIED_BYTES_CALM, COPIED_BYTES_MAX, EARLY_EXIT, IDLE_INTERVAL_MS, SHARED_PINS_MAX,
+    WRITE_GRANT_BYTES_MIN,
+};
+
 /// Events that a node keeps in memory.
 pub const EVENTS_KEPT: usize = 4_096;
 
@@ -136,50 +141,6 @@ pub(crate) const PUBLIC_ENTRY_SILENCE_MS: u64 = 3_000;
 /// How often a public entry node checks for that silence, and asks the primary whether the service is stopped.
 pub(crate) const PUBLIC_ENTRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The longest `idle-interval`, which is a created service's default.
-pub(crate) const IDLE_INTERVAL_MS: u64 = 60_000;
-
-/// How long snapshots continue after a client's input that the guest does not answer. A guess: a guest's kernel
-/// accepts input within milliseconds, unless its buffers are full.
-pub(crate) const UNANSWERED_MS: u64 = 2_000;
-
-/// The intervals for which an idle service takes snapshots after a peer has come or gone: more than a branch may have
-/// had in flight at its fork.
-pub(crate) const UNSETTLED_INTERVALS: u64 = 5;
-
-/// Disk writes without traffic are housekeeping up to this size between two snapshots. A guess.
-pub(crate) const HOUSEKEEPING_BYTES_MAX: u64 = 1 << 20;
-
-/// They are also housekeeping only if they pause for longer than this, and last no longer. Linux commits an ext4
-/// journal every 5 s.
-pub(crate) const HOUSEKEEPING_MS_MAX: u64 = 2_500;
-
-/// The snapshots that housekeeping may cause per `idle-interval`, and in a row after a quiet time.
-pub(crate) const HOUSEKEEPING_SNAPSHOTS: u64 = 1;
-/// See [`HOUSEKEEPING_SNAPSHOTS`].
-pub(crate) const HOUSEKEEPING_BURST: u64 = 3;
-
-/// The longest that a guest runs undisturbed after a slow snapshot, before one that is due.
-pub(crate) const PACE_REST_MS_MAX: u64 = 5_000;
-
-/// The time for which snapshots may queue for the uplink before the primary takes fewer.
-pub(crate) const PACE_QUEUE_MS: u64 = 1_000;
-
-/// Snapshots that may always be on their way: one in transfer, and the next ready for it.
-pub(crate) const PACE_WINDOW_MIN: usize = 2;
-
-/// The longest that a snapshot waits for earlier ones to become durable.
-pub(crate) const PACE_HOLD_MS_MAX: u64 = 60_000;
-
-/// How often it checks whether they have.
-pub(crate) const PACE_RECHECK_MS: u64 = 25;
-
-/// Snapshots that the pacer counts as not durable. More make no difference to it.
-pub(crate) const PACE_PENDING_MAX: usize = 1_024;
-
-/// How long a bottleneck is reported after it has last delayed a snapshot, so that the status does not flicker.
-pub(crate) const PACE_CAUSE_HELD_MS: u64 = 3_000;
-
 /// How often a VM's state is checked between snapshots.
 pub const VM_WATCH: Duration = Duration::from_millis(100);
 
@@ -200,6 +161,7 @@ pub(crate) const REBASE_LOOK_MS: u64 = 1_000;
 /// A rebase that lasted for this many snapshots is slow. Slow rebases run for at most one in
 /// [`REBASE_SLOW_SHARE`] snapshots, as far as [`REBASE_AFTER_CREATED`] allows.
 pub(crate) const REBASE_SLOW_SNAPSHOTS: u32 = 16;
+
 /// See [`REBASE_SLOW_SNAPSHOTS`].
 pub(crate) const REBASE_SLOW_SHARE: u32 = 4;
 
@@ -235,6 +197,7 @@ pub const SNAPSHOT_LATE_MIN: Duration = Duration::from_secs(2);
 /// The first and the longest delay before another attempt to fetch the rest of a restored snapshot. The VM runs
 /// meanwhile, but takes no snapshots.
 pub const REST_RETRY_MIN: Duration = Duration::from_secs(1);
+
 /// See [`REST_RETRY_MIN`].
 pub const REST_RETRY_MAX: Duration = Duration::from_secs(30);
 
@@ -272,17 +235,22 @@ pub(crate) const SCRUB_LOSS_LOOK: Duration = Duration::from_secs(5);
 
 /// The first and the longest delay before another attempt to repair a pack. A guess.
 pub const SCRUB_MEND_RETRY_MIN: Duration = Duration::from_secs(5);
+
 /// See [`SCRUB_MEND_RETRY_MIN`].
 pub const SCRUB_MEND_RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// How often a node looks for peers to exchange store formats with, and so how soon a returning node follows.
 pub(crate) const FORMAT_LOOK: Duration = Duration::from_secs(1);
+
 /// The interval between such exchanges with a peer that has the same format. It notices a quick downgrade.
 pub(crate) const FORMAT_ASK_EVERY: Duration = Duration::from_secs(300);
+
 /// The interval with any other peer.
 pub(crate) const FORMAT_RETRY: Duration = Duration::from_secs(5);
+
 /// The timeout of an exchange, in which the peer may wait for its store's commit lock and sync a few files.
 pub(crate) const FORMAT_CALL_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The maximum size of a node's record of the store format: 15,000 members.
 pub(crate) const FORMAT_RECORD_BYTES_MAX: u64 = 1 << 20;
 
@@ -305,6 +273,7 @@ pub(crate) const LEAVING_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The time between two announcements of a node's shutdown, and the time that a peer has to answer one.
 pub(crate) const LEAVING_INTERVAL: Duration = Duration::from_millis(200);
+
 pub(crate) const LEAVING_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a stopping node waits for its tasks.
@@ -320,35 +289,8 @@ pub const SPREAD_LOOK: Duration = Duration::from_secs(3);
 /// The node losses that a durable snapshot of plain files survives: the same as a service's default.
 pub const FILES_TOLERANCE: u32 = 1;
 
-/// A VM that exits within this time after a restore counts as a failure of its snapshot. A guess: long enough for a
-/// guest that was saved during its shutdown to finish it.
-pub const EARLY_EXIT: Duration = Duration::from_secs(10);
-
-/// Failed restores of a snapshot, over all nodes, before an older one is restored. A single failure may be transient.
-pub const FAILED_TRIES_MIN: u32 = 2;
-/// The same while a reachable node has not voted, and so may not have tried. A guess.
-pub const FAILED_TRIES_UNHEARD_MIN: u32 = 4;
-
-/// The minimum gap between snapshots that a guest requests is the snapshot interval divided by this, so that they
-/// cost at most a few times as much as the periodic ones. A guess.
-pub const ASKED_GAP_SHARE: u32 = 4;
-/// The lower bound of that gap: a snapshot itself takes tens of milliseconds.
-pub const ASKED_GAP_MIN: Duration = Duration::from_millis(50);
-/// The upper bound of that gap: the guest waits for it, and rarely asks where snapshots are infrequent.
-pub const ASKED_GAP_MAX: Duration = Duration::from_secs(1);
-
 /// The delay after each line from a guest. A thousand lines per second cost the node little.
 pub const CHANNEL_LINE_PAUSE: Duration = Duration::from_millis(1);
-
-/// Requests of a guest that may wait for a snapshot at a time.
-pub const CHANNEL_WAITING_MAX: usize = 64;
-
-/// The longest id of a guest's request, which is returned in the reply.
-pub const CHANNEL_ID_BYTES_MAX: usize = 256;
-
-/// How long a guest's request waits for its snapshot to be taken or to become durable. Without enough peers a
-/// snapshot never becomes durable.
-pub const CHANNEL_WAIT: Duration = Duration::from_secs(600);
 
 /// Attempts to resolve and open a snapshot when a rebase intervenes between the two, a window of milliseconds. A
 /// guess: even a second attempt is rare.
@@ -373,12 +315,9 @@ pub const GATHERS_WATCHED_MAX: usize = 64;
 /// How long a primary may take to accept or refuse a move, for which it asks the target node.
 pub const MOVE_PATIENCE_MS: u64 = 5_000;
 
-/// How long a primary that has stepped down waits for the ballot of the move's target, before it takes the service
-/// back. Clients wait meanwhile, so this is about the outage that repeating the move would cost them.
-pub(crate) const MOVE_BALLOT_PATIENCE_MS: u64 = 2_000;
-
 /// How long a move waits for a target that is still starting the service, and how often that is checked.
 pub(crate) const MOVE_START_PATIENCE: Duration = Duration::from_secs(10);
+
 pub(crate) const MOVE_RETRY: Duration = Duration::from_millis(100);
 
 /// How long a removal waits for a service that it has handed over to be durable on its new primary.
@@ -389,9 +328,6 @@ pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a standby assumes that an unreachable node is still a voter. The primary begins to replace one after 30 s.
 pub(crate) const VOTER_ASSUMED_MS: u64 = 60_000;
-
-/// How long a demoted primary delays its shutdown for the peers to fetch its branch.
-pub const MERGE_LEAVE_MS: u64 = 40_000;
 
 /// How often a primary checks for branches to merge, and a demoted primary checks whether the peers have its branch.
 pub const MERGE_LOOK_MS: u64 = 500;
@@ -464,11 +400,13 @@ pub const DRILL_FIRST: Duration = Duration::from_secs(600);
 
 /// How long a node retries an operation for which the store is busy, and the delay between attempts.
 pub const BUSY_PATIENCE: Duration = Duration::from_secs(5);
+
 /// See [`BUSY_PATIENCE`].
 pub const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often a node announces its copy of a service, and how long an announcement is valid.
 pub const COPY_TOLD_MS: u64 = 1_000;
+
 /// See [`COPY_TOLD_MS`].
 pub const COPY_HEARD: Duration = Duration::from_secs(4);
 
@@ -551,16 +489,6 @@ pub(crate) const TERM_SNAPSHOT_WAIT_MAX_MS: u64 = 4_000;
 /// A port that refuses clients at the connection limit logs that at most this often.
 pub(crate) const REFUSALS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The delay of a commit at which the guest is throttled. A reply waits up to half as long again, which leaves most of
-/// two seconds for the request's share of the guest's time.
-pub(crate) const BACKLOG_DELAY_MS: u64 = 250;
-
-/// The backlog that a guest may always have: 0.3 s of a 10 Mbit/s uplink that serves two replicas.
-pub(crate) const BACKLOG_BYTES_MIN: u64 = 192 << 10;
-
-/// The backlog on the fastest link. A replica queues most of that while it syncs.
-pub(crate) const BACKLOG_BYTES_MAX: u64 = 12 << 20;
-
 /// The saved chunks that a voter keeps in disk mode: 16 MiB. A guest rewrites few blocks soon, such as a journal's.
 pub(crate) const DISK_CACHED_CHUNKS_MAX: usize = 256;
 
@@ -573,69 +501,11 @@ pub(crate) const LOG_BODY_RESERVED_BYTES: usize = 7 << 20;
 /// The changed chunks from which a cut tells whether the guest writes bulk data.
 pub(crate) const BULK_CHUNKS_MIN: usize = 8;
 
-/// The size of the changed chunks in the quorum's logs at which a guest's writes stop in disk mode. They slow down
-/// from half of it on.
-pub(crate) const DISK_COPIED_BYTES_MAX: u64 = 128 << 20;
-
-/// The pause before each grant of writes when those chunks have reached three quarters of their limit.
-pub(crate) const WRITE_PAUSE_MICROS: u64 = 4_000;
-
 /// How long an update, a rollback or a deletion in disk mode waits for the guest to sync.
 pub(crate) const GUEST_SYNC_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The least that a write in disk mode is admitted at once, and the size into which QEMU divides larger requests. QEMU
-/// sends 16 requests at a time and takes turns among all, so a small write does not wait for whole large ones.
-pub(crate) const WRITE_GRANT_BYTES_MIN: u64 = 32 << 10;
-
-/// The newly changed memory for which a sample scans the page tables again, while the guest is throttled and otherwise.
-/// A burst can exceed the window by this much.
-pub(crate) const UNSCANNED_BYTES_THROTTLED: u64 = 32 << 10;
-pub(crate) const UNSCANNED_BYTES_FREE: u64 = 384 << 10;
-
-/// The most that changes between two such scans, however large the window is.
-pub(crate) const UNSCANNED_BYTES_MAX: u64 = 2 << 20;
-
-/// The time after which a throttled guest's sample is read again. Reading and encoding it takes up to a millisecond.
-pub(crate) const REREAD_MS: u64 = 4;
-
-/// The guest's processor time after which a sample is read again, while it is not throttled.
-pub(crate) const UNSAMPLED_CPU_MS: u64 = 20;
-
-/// The changed pages that make a checkpoint due, however well they compress: half of what fits into one, in log
-/// format 1 and in format 2.
-pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
-pub(crate) const CHANGED_2_BYTES_DUE: u64 = 32 << 20;
-
-/// The chunks with changed pages that make a checkpoint due: half of what the primary keeps between two snapshots.
-pub(crate) const CHANGED_CHUNKS_DUE: u64 = 2_048;
-
-/// The tail of the quorum's logs from which the log leaves part of the link to snapshots, and the one at which it
-/// leaves most. A replica is full at 64 MiB.
-pub(crate) const TAIL_BYTES_CALM: u64 = 24 << 20;
-pub(crate) const TAIL_BYTES_FULL: u64 = 56 << 20;
-
-/// The copies in the quorum's logs from which the guest's reads wait for snapshots, and from which checkpoints make no
-/// more. Snapshots carry those pages in full, and must arrive before the clients' own work has filled the logs.
-pub(crate) const COPIED_BYTES_CALM: u64 = 96 << 20;
-pub(crate) const COPIED_BYTES_MAX: u64 = 256 << 20;
-
-/// The time between two checkpoints while reads wait for snapshots. Each pause completes the waiting reads.
-pub(crate) const HELD_READS_CHECKPOINT_MS: u64 = 800;
-
-/// The reads that make a checkpoint due on a slow link. They are taken to be copies, which only a checkpoint can tell.
-pub(crate) const READ_BYTES_DUE: u64 = 1 << 20;
-
-/// How long a guest runs unthrottled after its boot, unless it produces output.
-pub(crate) const BOOT_AHEAD_MS: u64 = 120_000;
-
-/// How long after a guest's last output its changes are still watched closely.
-pub(crate) const CLIENT_RECENT_MS: u64 = 60_000;
-
 /// The saved chunks that a primary keeps when that time ends: 16 MiB, or about what one request changes.
 pub(crate) const UNATTENDED_CACHED_CHUNKS_MAX: usize = 256;
-
-/// The longest suspension of a guest. It exceeds the time that the largest checkpoint takes at 10 Mbit/s.
-pub(crate) const SUSPENSION_MS_MAX: u64 = 60_000;
 
 /// The time without a rebase after which the primary tries whether one frees space. An idle service saves a discard
 /// within ten minutes, and the rest of an hour is left for the rebase.
@@ -643,9 +513,6 @@ pub(crate) const AGED_GENERATION_MS: u64 = 30 * 60_000;
 
 /// The least that such a rebase must free, beyond twice what it writes.
 pub(crate) const AGED_FREED_BYTES_MIN: u64 = 16 << 20;
-
-/// How long the status shows a throttle after its last effect.
-pub(crate) const THROTTLE_SHOWN_MS: u64 = 2_000;
 
 /// The requests that a replica reads while it syncs. They then share the next sync.
 pub(crate) const LOG_READ_AHEAD_BYTES: usize = 8 << 20;
@@ -665,16 +532,11 @@ pub(crate) const REBASE_STAGED_STEP_MS: u64 = 5_000;
 
 /// How long a voter waits for the entry that names a snapshot before it downloads the snapshot, and how often it looks.
 pub(crate) const RESTORE_POINT_WAIT: Duration = Duration::from_secs(5);
+
 pub(crate) const RESTORE_POINT_POLL: Duration = Duration::from_millis(20);
 
 /// How long a voter keeps a replay that no further snapshot has continued.
 pub(crate) const REPLAY_KEPT: Duration = Duration::from_secs(30);
-
-/// The pins that the nodes of a service share, and the releases that they remember. Both fit one report.
-pub(crate) const SHARED_PINS_MAX: usize = 128;
-
-/// The size of a node's encoded report of its pins, which must fit a control request.
-pub(crate) const PIN_REPORT_BYTES_MAX: usize = 59 * 1024;
 
 /// The time between two comparisons of the shared pins with the store, and between two attempts to tell a peer.
 pub(crate) const PINS_CHECK: Duration = Duration::from_secs(3);
@@ -684,6 +546,7 @@ pub(crate) const PINS_REFRESH: Duration = Duration::from_secs(600);
 
 /// How long a node waits for its peers to apply a change of the pins, and how often it asks them.
 pub(crate) const PINS_TIMEOUT: Duration = Duration::from_secs(5);
+
 pub(crate) const PINS_POLL: Duration = Duration::from_millis(200);
 
 /// The requests that may wait for one comparison of the pins with the store.
@@ -697,12 +560,6 @@ pub(crate) const PASS_STREAM_IDLE: Duration = Duration::from_secs(120);
 
 /// The window of commits from which every voter gets its entries directly: about 100 Mbit/s.
 pub(crate) const WIDE_WINDOW_BYTES: u64 = 3 << 20;
-
-/// The encoded changes by which a quiet guest without recent clients may run ahead of its log: 0.8 s at 10 Mbit/s.
-pub(crate) const UNATTENDED_BYTES_MAX: u64 = 1 << 20;
-
-/// The time between the snapshots of an idle service whose checkpoints save its background work.
-pub(crate) const LOGGED_IDLE_INTERVAL_MS: u64 = 600_000;
 
 /// The snapshots of one service that an archive's rules may keep. Each upload reads all their manifests.
 pub(crate) const ARCHIVE_KEEP_MAX: u32 = 1_000;

@@ -33,7 +33,7 @@ fn the_documented_example_is_valid_and_paths_are_relative_to_it() {
 #[test]
 fn the_example_shows_the_defaults() {
     let config = parse(EXAMPLE, Path::new(PATH)).unwrap();
-    assert_eq!(config.timing, sustain_node::logic::Timing::default());
+    assert_eq!(config.timing, sustain_failover::Timing::default());
     let removed = [
         "tolerance = ",
         "rebase-after = ",

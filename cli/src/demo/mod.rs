@@ -17,7 +17,6 @@ use sustain_node::clock::wall_ms;
 use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::exit;
-use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
 use crate::client::runtime;
@@ -28,6 +27,7 @@ use crate::output::Output;
 use cluster::DemoCluster;
 use connection::Connection;
 pub(crate) use source::Source;
+use sustain_failover::Role;
 use timeline::Timeline;
 use verdict::{Outcome, evaluate};
 use workload::Workload;

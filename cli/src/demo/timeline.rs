@@ -1,9 +1,9 @@
 //! The demo's output: one line per event, with the time since the kill.
 
 use serde_json::{Value, json};
+use sustain_failover::Role;
 use sustain_node::clock::wall_ms;
 use sustain_node::events::{Happening, NodeEvent};
-use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
 use super::cluster::DemoCluster;

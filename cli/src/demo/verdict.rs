@@ -2,10 +2,10 @@
 //! that the count continued from the durable snapshot.
 
 use serde::Serialize;
+use sustain_failover::Role;
 use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::exit;
-use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
 use super::timeline::Timeline;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use sustain_failover::Role;
 use sustain_node::events::{Happening, NodeEvent};
-use sustain_node::logic::Role;
 use sustain_testkit::accel;
 use sustain_testkit::host::{Need, lacks};
 

@@ -16,7 +16,7 @@ use sustain_testkit::process::output;
 use crate::support::{PROGRAM, guest_options};
 
 /// Includes each change in a peer's reachability, which some tests look for.
-const LOG_FILTER: &str = "info,sustain_gossip::membership::driver::prober=debug";
+const LOG_FILTER: &str = "info,sustain_mesh::membership::driver::prober=debug";
 
 /// Adds constructors to [`cluster::Cluster`], which cannot know the path of the program under test.
 pub(crate) struct Cluster(cluster::Cluster);

@@ -34,7 +34,7 @@ pub const TARGETS: [Target; 40] = [
     target("page", page),
     target("frame", frame),
     target("pin", sustain_store::fuzzing::pin),
-    target("pin-report", sustain_node::pin_fuzzing::report),
+    target("pin-report", sustain_failover::pins::fuzzing::report),
     target("checked", sustain_store::fuzzing::checked),
     target("key-file", sustain_store::fuzzing::key_file),
     target("journal", sustain_store::fuzzing::journal),

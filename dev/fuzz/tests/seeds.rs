@@ -90,7 +90,7 @@ fn add_store_seeds(seeds: &mut Seeds, format: StoreFormat) {
     }
     let read = |name: &str| vec![fs::read(dir.path().join(name)).unwrap()];
     seeds.insert("pin", read("pins/kept"));
-    seeds.insert("pin-report", vec![sustain_node::pin_fuzzing::seed()]);
+    seeds.insert("pin-report", vec![sustain_failover::pins::fuzzing::seed()]);
     seeds.insert("checked", read("checked"));
     let own = tempfile::tempdir().unwrap();
     let store = Store::open(own.path(), StoreOptions { create: true, ..StoreOptions::default() }).unwrap();

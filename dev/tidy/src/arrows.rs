@@ -6,7 +6,7 @@ use crate::{Finding, Source};
 
 /// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
 /// `testkit` as a dev-dependency.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     ("base", &[]),
     ("proto", &[]),
     ("dev/tidy", &[]),
@@ -15,19 +15,27 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("appliance/guest", &[]),
     ("store/seal", &[]),
     ("store", &["base", "proto", "seal"]),
-    ("gossip", &["base", "proto", "store"]),
+    ("gossip/mesh", &["base", "proto", "store"]),
+    ("gossip", &["base", "proto", "store", "mesh"]),
     ("archive", &["base", "proto", "store"]),
     ("log", &["base", "proto", "seal", "store"]),
+    ("failover", &["proto", "store", "log"]),
     ("gateway", &[]),
     ("vmdriver", &["base", "proto", "store", "gateway"]),
     ("store/inspect", &["base", "proto", "store"]),
-    ("node", &["base", "proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect"]),
-    ("dev/bench", &["base", "proto", "store", "seal", "gossip", "vmdriver", "node"]),
+    (
+        "node",
+        &["base", "proto", "store", "gossip", "archive", "log", "gateway", "failover", "vmdriver", "inspect"],
+    ),
+    ("dev/bench", &["base", "proto", "store", "seal", "gossip", "failover", "vmdriver", "node"]),
     (
         "dev/fuzz",
-        &["base", "proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect", "node"],
+        &[
+            "base", "proto", "store", "gossip", "archive", "log", "gateway", "failover", "vmdriver",
+            "inspect", "node",
+        ],
     ),
-    ("cli", &["base", "proto", "store", "gossip", "archive", "vmdriver", "inspect", "node"]),
+    ("cli", &["base", "proto", "store", "gossip", "archive", "failover", "vmdriver", "inspect", "node"]),
 ];
 
 /// A package is named after its directory, with this prefix.

@@ -28,12 +28,13 @@ const FORBIDDEN: [(&str, &[&str]); 20] = [
     ("dbg!", &[]),
 ];
 
-/// Whether a file is logic: all of proto, every file in a directory called `logic`, and every file whose
+/// Whether a file is logic: all of proto and failover, every file in a directory called `logic`, and every file whose
 /// first line begins with `//! Logic:`.
 #[must_use]
 pub fn is_logic(source: &Source) -> bool {
     let folders = source.path.rsplit_once('/').map_or("", |(folders, _)| folders);
-    let in_folder = source.path.starts_with("proto/src/") || folders.split('/').any(|name| name == "logic");
+    let in_folder = ["proto/src/", "failover/src/"].iter().any(|root| source.path.starts_with(root))
+        || folders.split('/').any(|name| name == "logic");
     source.is_rust() && !source.is_test() && (in_folder || source.text.starts_with("//! Logic:"))
 }
 
@@ -83,7 +84,7 @@ mod tests {
     #[test]
     fn logic_is_known_by_folder_or_first_line() {
         let logic = |path: &str, text: &str| is_logic(&Source::new(path, text));
-        assert!(logic("proto/src/a.rs", ""));
+        assert!(logic("proto/src/a.rs", "") && logic("failover/src/a.rs", ""));
         assert!(logic("node/src/logic/a.rs", ""));
         assert!(logic("node/src/logic/deep/a.rs", ""));
         assert!(logic("gossip/src/a.rs", "//! Logic: the overlay.\n"));

@@ -30,7 +30,7 @@ fn the_repository_is_found() {
     assert!(crates >= 7, "{crates} crates");
     let logic =
         |folder: &str| sources.iter().any(|source| source.path.starts_with(folder) && is_logic(source));
-    assert!(logic("proto/") && logic("node/") && logic("gossip/"), "logic is where it is expected");
+    assert!(logic("proto/") && logic("failover/") && logic("gossip/"), "logic is where it is expected");
 }
 
 #[test]

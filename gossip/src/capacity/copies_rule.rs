@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sustain_mesh::placement::overlay::Overlay;
 use sustain_proto::NodeId;
 
 use crate::capacity::study::Rule;
-use crate::placement::overlay::Overlay;
 
 /// The number of packs that model the data.
 const PACKS: u64 = 64;

@@ -1,13 +1,13 @@
-//! Logic: applies the fragment placement of [`crate::placement::holdings`] to a modelled cluster.
+//! Logic: applies the fragment placement of [`sustain_mesh::placement::holdings`] to a modelled cluster.
 
 use std::collections::BTreeSet;
 
+use sustain_mesh::placement::code::Code;
+use sustain_mesh::placement::holdings::{Fragment, Holdings, Move, View};
+use sustain_mesh::placement::overlay::Overlay;
 use sustain_proto::NodeId;
 
 use crate::capacity::study::Rule;
-use crate::placement::code::Code;
-use crate::placement::holdings::{Fragment, Holdings, Move, View};
-use crate::placement::overlay::Overlay;
 
 /// Repair rounds over all nodes, after which a neighbourhood counts as permanently short.
 const ROUNDS_MAX: usize = 20;

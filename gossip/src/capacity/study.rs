@@ -11,13 +11,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde::Serialize;
+use sustain_mesh::placement::code::Code;
+use sustain_mesh::placement::overlay::{Members, Overlay, asking_rank};
 use sustain_proto::{Cut, NodeId};
 
 use crate::capacity::copies_rule::Copies;
 use crate::capacity::fragments_rule::Fragments;
 use crate::capacity::recovery_model::{self, Holder};
-use crate::placement::code::Code;
-use crate::placement::overlay::{Members, Overlay, asking_rank};
 
 /// The parameters of a study.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,6 +4,14 @@ use std::sync::Arc;
 
 use quinn::{Connection, Endpoint, Incoming};
 use rustls::pki_types::CertificateDer;
+use sustain_mesh::membership::driver::{copies, join_server};
+use sustain_mesh::net::channel::Channel;
+use sustain_mesh::net::congestion::Congestion;
+use sustain_mesh::net::forward::{Grant, Purpose};
+use sustain_mesh::net::inbound::InboundConnection;
+use sustain_mesh::net::paths::Side;
+use sustain_mesh::net::protocol::{Protocol, negotiated};
+use sustain_mesh::net::{duplicates, forward, quic, tls};
 use sustain_proto::NodeId;
 use sustain_proto::wire::Lane;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,16 +21,6 @@ use crate::cluster::control;
 use crate::cluster::restriction;
 use crate::cluster::serve;
 use crate::limits;
-use crate::membership::driver::{copies, join_server};
-use crate::net::channel::Channel;
-use crate::net::congestion::Congestion;
-use crate::net::duplicates;
-use crate::net::forward::{self, Grant, Purpose};
-use crate::net::inbound::InboundConnection;
-use crate::net::paths::Side;
-use crate::net::protocol::{Protocol, negotiated};
-use crate::net::quic;
-use crate::net::tls;
 
 /// Accepts connections until the cluster stops.
 pub(crate) async fn run(layers: Arc<Layers>, endpoint: Endpoint) {

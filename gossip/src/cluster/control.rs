@@ -3,6 +3,14 @@
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
+use sustain_mesh::membership::driver::health::HealthEvent;
+use sustain_mesh::membership::driver::registry;
+use sustain_mesh::net::frames;
+use sustain_mesh::net::messages::send_message;
+use sustain_mesh::net::peer_score::Violation;
+use sustain_mesh::net::responder::{penalize_frame_error, read_any, respond};
+use sustain_mesh::util::rate_limiter::RateLimiter;
+use sustain_mesh::util::wall_ms;
 use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Reply, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::time::timeout;
@@ -10,14 +18,6 @@ use tokio::time::timeout;
 use crate::cluster::Layers;
 use crate::cluster::restriction;
 use crate::limits;
-use crate::membership::driver::health::HealthEvent;
-use crate::membership::driver::registry;
-use crate::net::frames;
-use crate::net::messages::send_message;
-use crate::net::peer_score::Violation;
-use crate::net::responder::{penalize_frame_error, read_any, respond};
-use crate::util::rate_limiter::RateLimiter;
-use crate::util::wall_ms;
 
 const FRAME_MAX: usize = Lane::Control.frame_bytes_max();
 

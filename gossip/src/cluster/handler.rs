@@ -7,16 +7,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_mesh::config::Peer;
+use sustain_mesh::membership::RemovedNode;
+use sustain_mesh::membership::driver::MembershipObserver;
+use sustain_mesh::membership::driver::copies::SecretFile;
+use sustain_mesh::net::NetObserver;
+use sustain_mesh::net::forward::IncomingForward;
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Call, Message, Reply, Request, Response};
 use sustain_proto::{InputPart, NodeId, ServiceName, SnapshotId};
 
-use crate::config::Peer;
-use crate::membership::RemovedNode;
-use crate::membership::driver::MembershipObserver;
-use crate::membership::driver::copies::SecretFile;
-use crate::net::NetObserver;
-use crate::net::forward::IncomingForward;
 use crate::replication::driver::ReplicationObserver;
 
 /// A boxed future, so that [`Handler`] can be a trait object.

@@ -28,18 +28,8 @@ use sustain_proto::{ChunkId, Held, KeyId, NodeId, PackRef, RegionName, ServiceNa
 use sustain_store::{SnapshotReader, Store};
 use tokio_util::sync::DropGuard;
 
-use crate::config::{ClusterConfig, PathConfig};
-use crate::error::{ChunkError, GatherError, MembershipError, PurgeError, RequestError, StartError};
+use crate::error::{ChunkError, GatherError, PurgeError};
 use crate::limits;
-use crate::membership::RemovedNode;
-use crate::membership::driver::health::HealthEvent;
-use crate::membership::driver::invitations::Invitee;
-use crate::membership::driver::{Membership, join_server, registry, startup};
-use crate::membership::witness::{Ports, Restriction};
-use crate::net::exchange::{self, Exchange};
-use crate::net::forward::{self, ForwardStream};
-use crate::net::paths::host;
-use crate::net::{Net, discovery, duplicates, frames, quic};
 use crate::recovery::gather;
 use crate::recovery::remote::{self, RemoteSnapshot};
 use crate::recovery::renamed;
@@ -49,10 +39,21 @@ use crate::replication::driver::{self, BranchView, Replication, ReplicationStatu
 use crate::replication::logic::Branch;
 use crate::replication::logic::progress::ReplicationProgress;
 use crate::transfer::{SharedProgress, Transfers};
-use crate::util::tasks::Tasks;
-use crate::util::wall_ms;
 use handler::{Handler, Observer};
 use peer_status::PeerStatus;
+use sustain_mesh::config::{ClusterConfig, PathConfig};
+use sustain_mesh::error::{MembershipError, RequestError, StartError};
+use sustain_mesh::membership::RemovedNode;
+use sustain_mesh::membership::driver::health::HealthEvent;
+use sustain_mesh::membership::driver::invitations::Invitee;
+use sustain_mesh::membership::driver::{Membership, join_server, registry, startup};
+use sustain_mesh::membership::witness::{Ports, Restriction};
+use sustain_mesh::net::exchange::Exchange;
+use sustain_mesh::net::forward::ForwardStream;
+use sustain_mesh::net::paths::host;
+use sustain_mesh::net::{Net, discovery, duplicates, exchange, forward, frames, quic};
+use sustain_mesh::util::tasks::Tasks;
+use sustain_mesh::util::wall_ms;
 
 /// The layers of a running node, lowest first. Inbound streams are dispatched to them.
 pub(crate) struct Layers {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use sustain_mesh::net::paths::Path;
+use sustain_mesh::net::paths::echo::PacketSizes;
+use sustain_mesh::net::quic::SocketBuffers;
 use sustain_proto::NodeId;
 use sustain_proto::address::is_private;
 
 use super::Cluster;
-use crate::net::paths::Path;
-use crate::net::paths::echo::PacketSizes;
-use crate::net::quic::SocketBuffers;
 
 impl Cluster {
     /// The bytes that this node has sent to others since it started, with all headers and retransmissions.

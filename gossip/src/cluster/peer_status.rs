@@ -1,11 +1,11 @@
 //! The status of peers, for display.
 
 use serde::Serialize;
+use sustain_mesh::config::Peer;
+use sustain_mesh::membership::Health;
+use sustain_mesh::membership::witness::Ports;
 
 use crate::cluster::Layers;
-use crate::config::Peer;
-use crate::membership::Health;
-use crate::membership::witness::Ports;
 
 /// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -1,13 +1,13 @@
-//! What a [restricted](crate::membership::witness) member may ask of this node, and what its answers may say.
+//! What a [restricted](sustain_mesh::membership::witness) member may ask of this node, and what its answers may say.
 //!
 //! It votes, reads the state of services, and passes clients on. A storage-only node also takes part in replication. A
 //! control request that is not listed here is refused.
 
+use sustain_mesh::membership::witness::{Ports, Restriction};
 use sustain_proto::wire::{Ballot, Call, Reply, Request, Response};
 use sustain_proto::{CapabilityReport, CapabilitySet, NodeId, StoreFormat};
 
 use crate::cluster::Layers;
-use crate::membership::witness::{Ports, Restriction};
 
 pub(super) const REFUSAL: &str = "a node without the cluster's secret may not ask for this";
 

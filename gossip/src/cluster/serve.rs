@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
+use sustain_mesh::net::congestion::expedite;
+use sustain_mesh::net::responder::{read_any, respond};
 use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::cluster::Layers;
 use crate::cluster::restriction;
-use crate::net::congestion::expedite;
-use crate::net::responder::{read_any, respond};
 use crate::replication::driver::{self, messages};
 use crate::transfer::{queries, serve};
 
 /// Serves an inbound bulk connection.
 pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Connection) {
-    let version = crate::net::protocol::version(connection);
+    let version = sustain_mesh::net::protocol::version(connection);
     loop {
         tokio::select! {
             streams = connection.accept_bi() => {

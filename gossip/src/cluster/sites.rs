@@ -1,10 +1,10 @@
 //! The members' failure domains, and what survives the loss of this node's.
 
+use sustain_mesh::membership::driver::health::members_of;
+use sustain_mesh::placement::overlay::Members;
 use sustain_proto::ServiceName;
 
 use super::Cluster;
-use crate::membership::driver::health::members_of;
-use crate::placement::overlay::Members;
 use crate::replication::logic::SiteCopies;
 
 impl Cluster {

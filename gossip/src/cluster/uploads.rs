@@ -1,12 +1,13 @@
 //! What uploads into a guest need from the cluster.
 
+use sustain_mesh::error::RequestError;
+use sustain_mesh::net::exchange::Exchange;
+use sustain_mesh::net::forward;
+use sustain_mesh::net::forward::ForwardStream;
 use sustain_proto::wire::{AnyRequest, Call};
 use sustain_proto::{InputPart, NodeId, ServiceName};
 
 use super::Cluster;
-use crate::error::RequestError;
-use crate::net::exchange::Exchange;
-use crate::net::forward::{self, ForwardStream};
 
 impl Cluster {
     /// Opens the stream for a part of an upload. Its bytes go after those of clients.

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sustain_mesh::error::MembershipError;
+use sustain_mesh::membership::driver::invitations::Invitee;
+use sustain_mesh::membership::driver::registry;
+use sustain_mesh::membership::witness::{Ports, Restriction, is_witness};
 use sustain_proto::NodeId;
 use sustain_proto::join::Token;
 
 use super::Cluster;
-use crate::error::MembershipError;
-use crate::membership::driver::invitations::Invitee;
-use crate::membership::driver::registry;
-use crate::membership::witness::{Ports, Restriction, is_witness};
 
 impl Cluster {
     /// The members that are witnesses, which may include this node.

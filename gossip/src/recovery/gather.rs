@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_mesh::error::{ErrorKind, RequestError};
+use sustain_mesh::net::peer_score::Violation;
 use sustain_proto::limits::MESSAGE_PACKS_MAX;
 use sustain_proto::wire::{Request, Response, SnapshotSummary};
 use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
 use sustain_store::{NoProgress, Progress};
 use tokio::time::Instant;
 
-use crate::error::{ErrorKind, GatherError, RequestError};
+use crate::error::GatherError;
 use crate::limits;
-use crate::net::peer_score::Violation;
 use crate::recovery::pack_download::PackDownload;
 use crate::recovery::rebuild;
 use crate::recovery::report::GatherReport;

@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sustain_base::error_chain;
+use sustain_mesh::error::RequestError;
+use sustain_mesh::net::peer_score::Violation;
 use sustain_proto::{ChunkId, NodeId, PackId, PackRef};
 use sustain_store::{ForeignDirectory, ForeignError, NoProgress, SnapshotReader, Store};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::error::{ChunkError, RequestError};
+use crate::error::ChunkError;
 use crate::limits;
-use crate::net::peer_score::Violation;
 use crate::recovery::report::GatherReport;
 use crate::recovery::sources::Sources;
 use crate::recovery::{gather, rebuild};

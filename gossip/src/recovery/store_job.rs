@@ -1,8 +1,9 @@
 //! Runs store operations for a gather, and maps their errors.
 
+use sustain_mesh::error::ErrorKind;
 use sustain_proto::SnapshotId;
 
-use crate::error::{ErrorKind, GatherError};
+use crate::error::GatherError;
 use crate::transfer::Transfers;
 
 type StoreFailure = (ErrorKind, Box<dyn std::error::Error + Send + Sync>);

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use rand::seq::IteratorRandom;
+use sustain_mesh::placement::code::Code;
+use sustain_mesh::placement::holdings::{Holdings, View};
+use sustain_mesh::placement::overlay::{Members, Overlay};
 use sustain_proto::ServiceName;
 
 use super::NodeNumber;
@@ -12,9 +15,6 @@ use super::scenario::{Scenario, Size};
 use super::service::Service;
 use super::signer::FakeSigner;
 use super::world::{Mutant, Scheduled, World};
-use crate::placement::code::Code;
-use crate::placement::holdings::{Holdings, View};
-use crate::placement::overlay::{Members, Overlay};
 use crate::replication::logic::{Claim, Event, Message};
 
 /// The number of trace lines shown with a violation.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sustain_mesh::placement::code::Code;
 use sustain_proto::{Cut, PackId, SnapshotId, Term, TermOrigin};
 
 use super::scenario::Scenario;
-use crate::placement::code::Code;
 use crate::replication::logic::{Entry, Pack};
 
 /// The extent size of the erasure code.

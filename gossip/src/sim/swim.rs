@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use rand::RngExt;
+use sustain_mesh::membership::{Health, Swim, SwimAction, SwimConfig};
 use sustain_proto::NodeId;
 
 use super::NodeNumber;
 use super::check::Observation;
 use super::trace::Note;
 use super::world::{Scheduled, World};
-use crate::membership::{Health, Swim, SwimAction, SwimConfig};
 use crate::replication::logic::Event;
 
 impl World {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sustain_mesh::membership::Swim;
 use sustain_proto::{NodeId, PackId, ServiceName};
 
 use super::NodeNumber;
@@ -18,7 +19,6 @@ use super::net::Net;
 use super::scenario::Scenario;
 use super::service::Service;
 use super::trace::{Note, Trace, name_of};
-use crate::membership::Swim;
 use crate::replication::logic::{
     Action, Event, Message, OverlayCache, Pack, Part, Receipt, Replicator, Request, Version,
 };

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ClientConfig, Endpoint};
+use sustain_mesh::net::tls;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Lane, WIRE_VERSION};
 
 use super::harness::{self, TIMEOUT, TestNode};
-use crate::net::tls;
 use crate::{NodeKey, Tuning};
 
 /// Dials a node with the given key, expected key and protocol. Returns the reason for the refusal, or `None` if the

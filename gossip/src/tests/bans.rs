@@ -6,15 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use foca::{Header, Message as Packets};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
+use sustain_mesh::membership::{Health, Incarnation, Packet};
+use sustain_mesh::net::frames;
+use sustain_mesh::net::quic::{CLOSE_BANNED, CLOSE_REMOVED};
 use sustain_proto::wire::{Heartbeat, Lane, Message, Request};
 use sustain_proto::{FRAME_HEADER_BYTES, NodeId, SnapshotId, Term, encode_frame};
 
 use super::gathering::silent;
 use super::harness::{self, Event, TIMEOUT, TestNode, service_name};
 use super::malformed_input::{ask, connect};
-use crate::membership::{Health, Incarnation, Packet};
-use crate::net::frames;
-use crate::net::quic::{CLOSE_BANNED, CLOSE_REMOVED};
 use crate::{Tuning, limits};
 
 /// Waits until the other side closes a connection, and returns the close code.

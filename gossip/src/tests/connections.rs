@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use sustain_mesh::net::inbound::{Inbound, InboundConnection};
+use sustain_mesh::net::quic;
 use sustain_proto::wire::Lane;
 
 use super::harness;
 use crate::Tuning;
-use crate::net::inbound::{Inbound, InboundConnection};
-use crate::net::quic;
 
 /// Regression: a gather dropped its other dials once it had a response, and soon dialled again. On a busy machine the
 /// peer admitted the dropped connection last, and closed the wanted one.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use sustain_mesh::net::quic;
 use sustain_proto::wire::Request;
 use sustain_proto::{Manifest, PackRef, Piece, SnapshotId, StoreFormat};
 use sustain_store::{NoProgress, Progress};
 
 use super::harness::{self, TestNode};
-use crate::net::quic;
 use crate::transfer::SharedProgress;
 use crate::{Cluster, ErrorKind, Tuning};
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use quinn::ConnectionId;
+use sustain_mesh::membership::witness::{Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
+use sustain_mesh::net::channel::{Channel, first_id_for_logs};
 use sustain_proto::NodeId;
 
 use super::frozen;
-use crate::membership::witness::{Restriction, WITNESS_DOMAIN, entry_ports, is_witness};
-use crate::net::channel::{Channel, first_id_for_logs};
 
 #[test]
 fn the_domain_of_a_witness_is_frozen() {

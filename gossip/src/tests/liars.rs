@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use quinn::{Connection, Endpoint, EndpointConfig, SendStream, ServerConfig};
+use sustain_mesh::net::tls::Pinned;
+use sustain_mesh::net::{frames, tls};
 use sustain_proto::wire::{Lane, Request, Response, SnapshotSummary, Versions};
 use sustain_proto::{NodeId, Piece, SnapshotId, Term, group_count};
 use sustain_store::{PushLineage, Store};
@@ -12,9 +14,6 @@ use super::bans::others_are_served;
 use super::gathering::silent;
 use super::harness::{self, Event, TestNode};
 use crate::Tuning;
-use crate::net::frames;
-use crate::net::tls;
-use crate::net::tls::Pinned;
 use crate::recovery::gather::{ask_snapshots, signed_snapshots};
 use crate::transfer::queries::{known_manifest, summaries};
 

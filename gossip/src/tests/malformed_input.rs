@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
 use rand::{Rng, RngExt, SeedableRng};
+use sustain_mesh::net::{frames, tls};
 use sustain_proto::wire::{Lane, Request, Response, Versions};
 use sustain_proto::{PackId, encode_frame, limits};
 
 use super::harness::{self, Event, TIMEOUT, TestNode, service_name};
 use crate::Tuning;
-use crate::net::frames;
-use crate::net::tls;
 
 /// Opens a raw connection with a member's key.
 pub(super) async fn connect(target: &TestNode, caller: &TestNode, lane: Lane) -> Connection {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ClientConfig, Endpoint};
+use sustain_mesh::membership::Health;
+use sustain_mesh::membership::driver::startup;
+use sustain_mesh::net::tls;
 use sustain_proto::join::{JOIN_ALPN, JoinRefusal, JoinRequest, Token};
 use sustain_proto::wire::{Lane, WIRE_VERSION};
 use sustain_proto::{NodeId, encode_frame};
 
 use super::authentication::call;
 use super::harness::{self, Event, TIMEOUT, TestNode};
-use crate::membership::Health;
-use crate::membership::driver::startup;
-use crate::net::tls;
 use crate::{ClusterConfig, JoinError, NodeKey, Peer, StartError, Tuning, join, limits};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -363,7 +363,7 @@ async fn a_storage_only_node_can_neither_change_the_members_nor_control_a_servic
 
     // A changed program signs the removal anyway.
     let removal = Removal { node: nodes[1].id(), by: holder.id() };
-    let removal = Fact::Removal(crate::membership::sign(&holder.config.key, removal).unwrap());
+    let removal = Fact::Removal(sustain_mesh::membership::sign(&holder.config.key, removal).unwrap());
     let mut roster = startup::roster(&nodes[0].config, nodes[0].config.listen).unwrap();
     roster.merge(nodes[0].cluster.layers().membership.registry.facts_for(holder.id()));
     assert_eq!(roster.merge([removal]).refused, 1);

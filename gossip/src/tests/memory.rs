@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, TransportConfig, VarInt};
+use sustain_mesh::net::tls;
 use sustain_proto::wire::{Lane, Request, Versions};
 use sustain_proto::{FRAME_HEADER_BYTES, PackId, encode_frame, limits};
 
 use super::harness::{self, TestNode};
 use crate::Tuning;
-use crate::net::tls;
 
 const CHILD: &str = "SUSTAIN_GOSSIP_HOARDING_TEST";
 

@@ -1,6 +1,8 @@
 //! Roster statements that are forged, replayed or flooded.
 
 use quinn::Connection;
+use sustain_mesh::membership::sign;
+use sustain_mesh::net::quic::CLOSE_BANNED;
 use sustain_proto::wire::{Lane, Message};
 use sustain_proto::{Details, NodeId, Record, Signed, encode_frame};
 
@@ -8,8 +10,6 @@ use super::bans::{assert_banned, ended, others_are_served, three};
 use super::harness::TestNode;
 use super::malformed_input::connect;
 use crate::NodeKey;
-use crate::membership::sign;
-use crate::net::quic::CLOSE_BANNED;
 
 fn record(key: &NodeKey, like: &Details, version: u64, priority: u32) -> Signed<Record> {
     let details = Details { priority, ..like.clone() };

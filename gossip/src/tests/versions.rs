@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use sustain_mesh::net::protocol;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Lane, Request, Versions};
 
@@ -10,7 +11,6 @@ use super::gathering::silent;
 use super::harness::{self, TIMEOUT, TestNode, service_name};
 use super::membership::until;
 use crate::cluster::Layers;
-use crate::net::protocol;
 use crate::replication::driver::messages;
 use crate::replication::logic::Message;
 use crate::{Cluster, ClusterConfig, RequestError, Tuning};

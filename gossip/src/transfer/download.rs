@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use quinn::RecvStream;
 use sustain_base::error_chain;
+use sustain_mesh::error::ErrorKind;
+use sustain_mesh::net::exchange::Exchange;
+use sustain_mesh::net::peer_score::Violation;
+use sustain_mesh::net::pump;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{GROUP_VALUE_BYTES, GroupList, NodeId, PackRef, Piece, PieceRange, group_count};
 use sustain_store::{GroupReceiver, ImportError, PackBuilder, Received};
 use tokio::sync::mpsc;
 
-use crate::error::ErrorKind;
 use crate::limits;
-use crate::net::exchange::Exchange;
-use crate::net::peer_score::Violation;
-use crate::net::pump;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_mesh::error::RequestError;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Request, Response};
 use tokio::task::JoinSet;
 
-use crate::error::RequestError;
 use crate::limits;
 use crate::transfer::Transfers;
 

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_mesh::error::RequestError;
+use sustain_mesh::net::exchange::Exchange;
+use sustain_mesh::net::pump;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, PackRef};
 
-use crate::error::RequestError;
-use crate::net::exchange::Exchange;
-use crate::net::pump;
 use crate::transfer::Transfers;
 
 /// Reads a range of a pack into memory. The caller must verify it. Fails if nothing arrives within `stall_timeout`.

@@ -20,10 +20,10 @@ use sustain_store::{Progress, Store};
 use tokio::sync::Semaphore;
 
 use crate::limits;
-use crate::membership::driver::Membership;
-use crate::net::Net;
 use in_flight::InFlight;
 use list_cache::{ListCache, list_cache};
+use sustain_mesh::membership::driver::Membership;
+use sustain_mesh::net::Net;
 
 /// A shared progress observer for a gather.
 pub type SharedProgress = Arc<dyn Progress + Send + Sync>;

@@ -35,9 +35,10 @@ pub(crate) fn answer(store: &Store, request: Request) -> Response {
             Ok(sheets) => Response::Sheets { sheets },
             Err(error) => Response::refused(error_chain(&error)),
         },
-        other => {
-            Response::refused(format!("{} is not served on this lane", crate::net::exchange::name(&other)))
-        }
+        other => Response::refused(format!(
+            "{} is not served on this lane",
+            sustain_mesh::net::exchange::name(&other)
+        )),
     }
 }
 

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use quinn::SendStream;
 use sustain_base::error_chain;
+use sustain_mesh::net::pump;
+use sustain_mesh::net::pump::ReadFailure;
+use sustain_mesh::net::responder::respond;
 use sustain_proto::wire::{Lane, Response};
 use sustain_proto::{GroupList, NodeId, PackId, Piece, PieceRange, group_count};
 use sustain_store::{FragmentError, Fragments, Store};
 
-use crate::net::pump::{self, ReadFailure};
-use crate::net::responder::respond;
 use crate::transfer::Transfers;
 use crate::transfer::list_cache::GroupValues;
 use crate::transfer::upload::{self, Sink, read_range};

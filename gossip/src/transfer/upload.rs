@@ -6,14 +6,14 @@ use std::ops::Range;
 
 use quinn::SendStream;
 use sustain_base::error_chain;
+use sustain_mesh::net::pump::{PumpError, ReadFailure};
+use sustain_mesh::net::quic::STREAM_ABANDONED;
+use sustain_mesh::net::{Net, frames, pump};
 use sustain_proto::wire::{Lane, Response};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::limits;
-use crate::net::pump::{self, PumpError, ReadFailure};
-use crate::net::quic::STREAM_ABANDONED;
-use crate::net::{Net, frames};
 
 /// Accepts buffers as they are read. Returns false if no more are wanted.
 pub(crate) type Sink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;

@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::Timing;
 use sustain_proto::address::Address;
 use sustain_proto::{Details, NodeId, ServiceName};
 use sustain_vmdriver::Reach;
@@ -15,7 +16,6 @@ use super::{
     Consent, DnsConfig, Hostname, OverlayConfig, ScrubConfig, ServiceConfig, ServiceOptions, ServiceSettings,
     ShareConfig, VmOptions,
 };
-use crate::logic::Timing;
 
 /// The configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,13 +5,13 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::{ElectionRule, NewestFirst, StaticPriority};
 use sustain_proto::ServiceName;
 use sustain_store::{RebasePolicy, Retention};
 use sustain_vmdriver::Accel;
 
 use super::{Bytes, Duration, ProbeConfig, ServiceType};
 use crate::limits;
-use crate::logic::{ElectionRule, NewestFirst, StaticPriority};
 
 /// The node losses that a durable snapshot survives unless the service says otherwise.
 pub(crate) const TOLERANCE_DEFAULT: u32 = 1;

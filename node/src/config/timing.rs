@@ -1,8 +1,7 @@
 //! Timeouts and intervals: a profile with individual overrides.
 
 use serde::{Deserialize, Deserializer};
-
-use crate::logic::Timing;
+use sustain_failover::Timing;
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]

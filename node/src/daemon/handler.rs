@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sustain_base::error_chain;
+use sustain_failover::Input;
+use sustain_failover::handover::target::withdrawal;
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer, SecretFile, service_of};
 use sustain_proto::join::Offered;
@@ -24,8 +26,6 @@ use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
 use crate::hosting::Hosting;
 use crate::limits;
-use crate::logic::Input;
-use crate::logic::handover::target::withdrawal;
 use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::MachineConfig;
 use sustain_gossip::{Cluster, Tuning};
 use sustain_proto::ServiceName;
 use sustain_store::Store;
@@ -16,7 +17,6 @@ use crate::config::drivers::{driver_of, gateway_of, machine_of};
 use crate::config::{Config, ResolvedService};
 use crate::events::{EventLog, Happening};
 use crate::hosting::Hosting;
-use crate::logic::MachineConfig;
 use crate::names::Names;
 use crate::replica::log::LogReplicas;
 use crate::replica::observers::Observers;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_failover::Role;
 use sustain_proto::ServiceName;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -26,7 +27,6 @@ use crate::api::boot_files::BootFiles;
 use crate::config::{Config, Consent};
 use crate::definitions::{Definition, Definitions};
 use crate::limits;
-use crate::logic::Role;
 use crate::service::ServiceHandle;
 
 /// The time between two checks of a host that cannot run a created service. Each starts a process.

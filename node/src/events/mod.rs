@@ -8,13 +8,13 @@ use std::fmt;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sustain_failover::Role;
 use sustain_proto::human::{Size, counted};
 use sustain_proto::{NodeId, PackId, ServiceName, SnapshotId, Term};
 use tokio::sync::Notify;
 
 pub use self::notices::{Notice, NoticeKind};
 use crate::events::woken::Woken;
-use crate::logic::Role;
 use crate::{clock, limits};
 
 /// An event on this node.

@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use sustain_failover::layout::{Guest, Host, Layout};
+use sustain_failover::{Reluctance, Role};
 use sustain_gossip::Cluster;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::watch;
@@ -21,8 +23,6 @@ use tokio::sync::watch;
 use self::drain::Duty;
 use self::messages::Report;
 use crate::config::Config;
-use crate::logic::layout::{Guest, Host, Layout};
-use crate::logic::{Reluctance, Role};
 
 /// How long a takeover counts as allocating its memory. One that takes longer waits for its data instead.
 const START_TIME_MAX: Duration = Duration::from_secs(60);

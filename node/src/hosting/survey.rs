@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_failover::space::Trend;
 use sustain_gossip::Cluster;
 use sustain_store::{RESERVE_BYTES_MIN, Store};
 use sustain_vmdriver::{memory_available, memory_of_vm};
@@ -16,7 +17,6 @@ use walkdir::WalkDir;
 use super::messages::Question;
 use super::{Hosting, Prospect, Tenant};
 use crate::clock::{Monotonic, shared_ticks};
-use crate::logic::space::Trend;
 
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use sustain_base::error_chain;
 use sustain_proto::ServiceName;
-use sustain_store::{ErrorKind, RebaseError, RetireReport, Store};
+use sustain_store::{ErrorKind, Store};
 
 use crate::limits;
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sustain_failover::Timing;
+use sustain_failover::observer::Observer;
 use sustain_gossip::Tuning;
 use sustain_proto::{NodeId, ServiceName, Term};
 use tokio::sync::watch;
@@ -12,8 +14,6 @@ use crate::clock::Monotonic;
 use crate::config::ServiceSpec;
 use crate::definitions::Definitions;
 use crate::limits;
-use crate::logic::Timing;
-use crate::logic::observer::Observer;
 
 /// Clones share the observers.
 #[derive(Clone)]

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::heads;
 use sustain_gossip::{Cluster, Retain};
 use sustain_proto::{Lineage, NodeId, ServiceName, Stored, Term, TermOrigin};
 use sustain_store::{SnapshotInfo, Store};
 use tokio::sync::mpsc;
 
 use crate::limits;
-use crate::logic::heads;
 
 /// Requests replication of the service's snapshots in this store, on the branch that follows from the newest one.
 pub(crate) async fn retain_files(cluster: &Cluster, store: &Store, service: &ServiceName) {

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sustain_failover::branches::PeerAnswer;
+use sustain_failover::pins::{Mirror, PinReport, PinTable};
+use sustain_failover::{Head, Input};
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
@@ -16,9 +19,6 @@ use super::types::vitals::Vitals;
 use super::types::{Addendum, Symptom};
 use super::vm::VmCommand;
 use super::vm::proof::Examination;
-use crate::logic::branches::PeerAnswer;
-use crate::logic::pins::{Mirror, PinReport, PinTable};
-use crate::logic::{Head, Input};
 
 /// The refusal for a request that the driver will never answer.
 pub(crate) const STOPPING: &str = "the node is stopping";

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sustain_failover::pins::{PinReport, PinTable};
+use sustain_failover::{Head, Input};
 use sustain_proto::wire::{Ballot, Call, Reply};
 use sustain_proto::{Forks, Held, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_vmdriver::Vm;
@@ -20,8 +22,6 @@ use super::types::requests::{Progress, Request, Response};
 use super::types::vitals::Vitals;
 use super::vm::VmCommand;
 use crate::limits;
-use crate::logic::pins::{PinReport, PinTable};
-use crate::logic::{Head, Input};
 
 /// A handle on a service's driver; clones share it. Methods that return an `Option` return none once the driver has
 /// ended, and those that return a `Result` give the reason for a refusal.

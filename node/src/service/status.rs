@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::Role;
+use sustain_failover::pacing::PaceCause;
+use sustain_failover::throttle::ThrottleCause;
 use sustain_proto::wire::{Hardware, PowerState};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 
 use crate::config::DurabilityMode;
-use crate::logic::Role;
-use crate::logic::pacing::PaceCause;
-use crate::logic::throttle::ThrottleCause;
 
 /// A service's status on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -8,13 +8,13 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use sustain_failover::Input;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::watch;
 
 use self::listeners::Listener;
 use crate::config::ResolvedService;
 use crate::definitions::Target;
-use crate::logic::Input;
 use crate::service::ServiceHandle;
 
 /// Clones share the table.

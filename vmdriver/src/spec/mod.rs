@@ -17,7 +17,6 @@ use crate::limits;
 pub use hold::{OutputHold, SharedHold};
 pub use mac::MacAddress;
 pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
-pub use sustain_proto::DiskChange;
 
 /// The default machine type. It is pinned because device state fits only the type that it was saved on. This type
 /// exists in QEMU 7.2 and all later versions.

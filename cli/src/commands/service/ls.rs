@@ -4,13 +4,13 @@ use std::num::NonZeroU16;
 
 use clap::Args;
 use serde::Serialize;
+use sustain_failover::Role;
 use sustain_node::admin::services::ServiceView;
 use sustain_node::config::{
     ClientAddresses, Config, DriverKind, DurabilityMode, ForwardConfig, ServiceConfig, ServiceSettings,
     ServiceType, UdpForward,
 };
 use sustain_node::definitions::{Conflict, State};
-use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_node::{NodeReport, exit, routes};
 use sustain_proto::ServiceName;

@@ -3,9 +3,9 @@
 use clap::Args;
 use serde_json::json;
 use sustain_base::error_chain;
+use sustain_failover::Role;
 use sustain_node::config::{Config, remove_service, save};
 use sustain_node::exit;
-use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 

@@ -22,7 +22,7 @@ use self::scan::{Scan, scan};
 use crate::{Finding, Source};
 
 /// The crates that must declare their layers.
-const LAYERED: [&str; 4] = ["store", "gossip", "vmdriver", "node"];
+const LAYERED: [&str; 5] = ["store", "gossip/mesh", "gossip", "vmdriver", "node"];
 
 /// Checks the layers that `manifest` declares against the crate's files among `sources`.
 #[must_use]

@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sustain_mesh::error::ErrorKind;
+use sustain_mesh::net::peer_score::Violation;
 use sustain_proto::limits::{GROUP_BYTES, MESSAGE_RANGE_BYTES_MAX, MESSAGE_RANGES_MAX};
 use sustain_proto::{FragmentId, GroupList, NodeId, PackId, PackRef, Piece, Sheet, group_count};
 use sustain_store::{FragmentError, PackBuilder};
 use tokio::sync::mpsc;
 
 use super::survey::SheetCheck;
-use crate::error::ErrorKind;
-use crate::net::peer_score::Violation;
 use crate::transfer::SharedProgress;
 use crate::transfer::Transfers;
 use crate::transfer::download::{Downloader, Event, Target, Wanted};

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use sustain_base::error_chain;
+use sustain_mesh::net::peer_score::Violation;
+use sustain_mesh::net::pump;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::wire::{Denial, Granted, Request as WireRequest, Response};
 use sustain_proto::{NodeId, PackRef};
@@ -13,8 +15,6 @@ use super::disk_errors::Written as Kind;
 use super::reproduction::Origin;
 use super::{Input, Replication, wire};
 use crate::limits;
-use crate::net::peer_score::Violation;
-use crate::net::pump;
 use crate::replication::logic::{Event, Pack, Part, Ranges, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError};
 use crate::transfer::download::{Rejected, write_groups};

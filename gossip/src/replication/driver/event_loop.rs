@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
+use sustain_mesh::membership::driver::health::storing_members;
+use sustain_mesh::net::peer_score::Violation;
 use sustain_proto::wire::Denial;
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 use tokio::sync::oneshot;
@@ -22,8 +24,6 @@ use super::staging::Stage;
 use super::wire;
 use super::{BranchView, Inbox, Input, Opened, Retain, levels};
 use crate::limits;
-use crate::membership::driver::health::storing_members;
-use crate::net::peer_score::Violation;
 use crate::replication::driver::Replication;
 use crate::replication::logic::codec::Frame;
 use crate::replication::logic::{Action, Branch, Catalog, Event, Message, Part, Replicator, Request};

@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
 use sustain_base::error_chain;
+use sustain_mesh::net::peer_score::Violation;
+use sustain_mesh::net::{Net, protocol, pump};
 use sustain_proto::wire::Lane;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::Input;
-use crate::net::Net;
-use crate::net::peer_score::Violation;
-use crate::net::protocol;
-use crate::net::pump;
 use crate::replication::driver::Replication;
 use crate::replication::logic::codec::Frame;
 use crate::replication::logic::{Message, Receipt};

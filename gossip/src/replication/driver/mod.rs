@@ -45,12 +45,8 @@ pub use retention::Retain;
 pub use status::{BranchView, NewestKept, ReplicationStatus, SnapshotLevel};
 pub(crate) use upload::serve_ask;
 
-use crate::config::ClusterConfig;
-use crate::error::{PurgeError, StartError};
-use crate::identity::random;
+use crate::error::PurgeError;
 use crate::limits;
-use crate::membership::driver::Membership;
-use crate::net::Net;
 use crate::replication::audit::Audits;
 use crate::replication::logic::codec::Frame;
 use crate::replication::logic::progress::ReplicationProgress;
@@ -62,9 +58,14 @@ use crate::replication::storage::{
     PartList, PartReceiver, ReadList, ReplicaStore, ReplicaStoreError, SyncReport,
 };
 use crate::transfer::Transfers;
-use crate::util::wall_ms;
 use pending_requests::Decision;
 use signing::KeySigner;
+use sustain_mesh::config::ClusterConfig;
+use sustain_mesh::error::StartError;
+use sustain_mesh::identity::random;
+use sustain_mesh::membership::driver::Membership;
+use sustain_mesh::net::Net;
+use sustain_mesh::util::wall_ms;
 
 /// The directory inside the store that holds the node's claim and the catalogs.
 const STATE_DIRECTORY: &str = "keeping";

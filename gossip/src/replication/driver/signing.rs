@@ -1,10 +1,10 @@
 //! Signs catalogs with the node key, and verifies the signatures of other nodes.
 
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
+use sustain_mesh::error::StartError;
+use sustain_mesh::identity::NodeKey;
 use sustain_proto::NodeId;
 
-use crate::error::StartError;
-use crate::identity::NodeKey;
 use crate::replication::logic::Signer;
 
 /// A node key, prepared for signing.

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use quinn::SendStream;
 use sustain_base::error_chain;
+use sustain_mesh::net::quic::STREAM_ABANDONED;
+use sustain_mesh::net::responder::respond;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Ask, Denial, Granted, Lane, Response};
 use tokio::sync::oneshot;
 
 use super::Input;
 use super::pending_requests::Decision;
-use crate::net::quic::STREAM_ABANDONED;
-use crate::net::responder::respond;
 use crate::replication::driver::Replication;
 use crate::replication::logic::{Event, Pack, Part};
 use crate::replication::storage::{PartList, ReplicaStore};

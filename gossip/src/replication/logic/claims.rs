@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use sustain_mesh::placement::holdings::{Fragment, Holdings};
+use sustain_mesh::placement::overlay::Members;
 use sustain_proto::{NodeId, Signature, Signed};
 
 use super::catalog::Signer;
 use super::codec;
 use crate::limits;
-use crate::placement::holdings::{Fragment, Holdings};
-use crate::placement::overlay::Members;
 
 /// A node's announcement of its fragment index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_mesh::placement::holdings::Fragment;
 use sustain_proto::{Held, NodeId, ServiceName, SnapshotId};
 
 use super::Replicator;
@@ -14,7 +15,6 @@ use super::message::{Message, Report};
 use super::progress::Receipt;
 use super::report::shared_delay_ms;
 use super::site::{OffSite, Site};
-use crate::placement::holdings::Fragment;
 
 /// After this time a durable entry counts as spread, even if some nodes have not reported it.
 const SPREAD_MS: u64 = 30_000;

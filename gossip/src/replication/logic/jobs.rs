@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sustain_mesh::placement::holdings::Fragment;
 use sustain_proto::{NodeId, PackId};
 
 use super::message::Request;
 use super::part::{Pack, Part, parts_of};
 use super::ranges::Ranges;
 use crate::limits;
-use crate::placement::holdings::Fragment;
 
 /// The urgency of a download. Each class has its own requests, so none waits for another's transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

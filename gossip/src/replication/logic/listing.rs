@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_mesh::placement::code::Code;
 use sustain_proto::PackId;
 
 use super::branch::Branch;
 use super::lists::Lists;
 use super::part::Pack;
-use crate::placement::code::Code;
 
 /// What this node must hold of a pack, or of the contents of a list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
+use sustain_mesh::placement::holdings::Fragment;
 use sustain_proto::{NodeId, ServiceName, Signed, Term, bounded};
 
 use super::catalog::{Catalog, Version};
@@ -12,7 +13,6 @@ use super::claims::{Buckets, Claim};
 use super::part::Part;
 use super::ranges::Ranges;
 use crate::limits;
-use crate::placement::holdings::Fragment;
 
 /// A request number, unique within one incarnation of a node.
 pub type Request = u64;

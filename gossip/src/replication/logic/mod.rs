@@ -96,9 +96,8 @@ pub use ranges::Ranges;
 pub use site::SiteCopies;
 pub use status::{Acknowledgements, KeptSnapshot, Load, StorageSummary};
 
-pub use crate::placement::membership_view::{MembershipView, OverlayCache};
+pub use sustain_mesh::placement::membership_view::{MembershipView, OverlayCache};
 
-use crate::placement::overlay::Overlay;
 use backlog::Backlog;
 use branch::{Branches, Put};
 use download::DownloadTimers;
@@ -115,6 +114,7 @@ use publish::Retained;
 use report::Reporter;
 use share::Share;
 use site::Site;
+use sustain_mesh::placement::overlay::Overlay;
 use target::Target;
 use upload::Uploads;
 use wants::{PendingDrop, Stale};

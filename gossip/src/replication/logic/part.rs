@@ -3,12 +3,12 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
+use sustain_mesh::placement::code::Code;
+use sustain_mesh::placement::holdings::Fragment;
 use sustain_proto::limits::PACK_BYTES_MAX;
 use sustain_proto::{Cut, PackId, PackRef};
 
 use crate::limits;
-use crate::placement::code::Code;
-use crate::placement::holdings::Fragment;
 
 /// Starts the `sheet` of a list. The k and m of its strictest code follow, or two zeros, and at byte 8 the total size
 /// of its packs (u64).

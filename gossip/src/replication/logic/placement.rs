@@ -13,11 +13,11 @@
 use std::collections::BTreeSet;
 
 use rand::{Rng, RngExt};
+use sustain_mesh::placement::code::Code;
+use sustain_mesh::placement::holdings::{Fragment, Move, View};
 
 use super::Replicator;
 use super::part::Part;
-use crate::placement::code::Code;
-use crate::placement::holdings::{Fragment, Move, View};
 
 /// How long a joining node listens for claims before it chooses.
 const JOIN_MS: u64 = 1_500;

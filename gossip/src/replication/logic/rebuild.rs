@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use sustain_mesh::placement::holdings::Fragment;
+
 use super::Replicator;
 use super::event::Action;
 use super::part::{Pack, Part, Which};
 use crate::limits;
-use crate::placement::holdings::Fragment;
 
 /// The time without progress after which a part is rebuilt from fragments. By then every source has been asked.
 const REBUILD_MS: u64 = 7_000;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sustain_mesh::placement::overlay::Members;
 use sustain_proto::{Held, NodeId, ServiceName, SnapshotId, site_of};
 
 use super::Replicator;
 use super::durability::DurabilityTracker;
-use crate::placement::overlay::Members;
 
 /// This node's site, and the services that must survive its loss.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use sustain_mesh::placement::holdings::Fragment;
 use sustain_proto::NodeId;
 
 use super::Replicator;
@@ -14,7 +15,6 @@ use super::claims::mix;
 use super::jobs::Source;
 use super::part::{Pack, Part, Which};
 use super::upload::SHARE_BYTES_MIN;
-use crate::placement::holdings::Fragment;
 
 /// Times without progress after which further sources are asked. Guesses: a few round trips, and a few transfers.
 const FURTHER_MS: u64 = 2_000;

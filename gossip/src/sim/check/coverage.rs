@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use sustain_mesh::placement::overlay::{Members, Overlay};
+
 use super::{Checker, Observation};
-use crate::placement::overlay::{Members, Overlay};
 use crate::replication::logic::{Catalog, Pack, Which};
 use crate::sim::NodeNumber;
 use crate::sim::scenario::Scenario;

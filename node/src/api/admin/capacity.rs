@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::layout::Guest;
 use sustain_proto::NodeId;
 use sustain_proto::human::Size;
 
@@ -13,7 +14,6 @@ use crate::config::ResolvedService;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::failure::Failure;
 use crate::hosting::messages::{Answer, Question};
-use crate::logic::layout::Guest;
 
 /// A peer's clock is reported if it differs by more than this. A guest's clock jumps by as much in a failover.
 const CLOCK_OFFSET_MS_MAX: u64 = 10_000;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sustain_failover::outlook::{Member, Need, Outlook, Vote, outlook, voter_count};
 use sustain_proto::wire::{Call, Cursor, Reply};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::task::JoinSet;
@@ -11,7 +12,6 @@ use super::state::AdminState;
 use crate::config::{ResolvedService, ServiceSpec};
 use crate::definitions::{MemberState, State};
 use crate::limits;
-use crate::logic::outlook::{Member, Need, Outlook, Vote, outlook, voter_count};
 use crate::ops::logs;
 
 /// One service and the members on which it depends.

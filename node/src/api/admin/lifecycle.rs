@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::operation::{Goal, Shutdown};
 use sustain_gossip::is_witness;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{Held, ServiceName};
@@ -22,7 +23,6 @@ use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::config::drivers::machine_of;
 use crate::failure::Failure;
-use crate::logic::operation::{Goal, Shutdown};
 use crate::ops::snapshot_name::SnapshotName;
 pub use crate::service::requests::{Chosen, Outcome};
 use crate::service::requests::{Order, Progress, Request, Response, Selector};

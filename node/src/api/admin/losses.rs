@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sustain_failover::Head;
 use sustain_proto::{Held, SnapshotId};
 
 use super::membership::require_secret;
@@ -12,7 +13,6 @@ use super::types::DeclareLostCall;
 use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
-use crate::logic::Head;
 use crate::ops::snapshot_name::{as_missing, branch_id};
 use crate::service::Loss;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
+use sustain_failover::pins::{Pin, PinReport};
 use sustain_proto::NodeId;
 use sustain_store::NamedPin;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,7 +17,6 @@ use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::limits::{PINS_POLL, PINS_TIMEOUT, SHARED_PINS_MAX};
-use crate::logic::pins::{Pin, PinReport};
 use crate::ops::upkeep::{self, PinCall, UnpinCall};
 use crate::service::{PinAnswer, ServiceHandle};
 

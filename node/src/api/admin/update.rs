@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sustain_base::error_chain;
+use sustain_failover::operation::{Goal, Shutdown, Update};
 use sustain_proto::{Capability, ServiceName};
 
 use super::dispatch::Handlers;
@@ -12,7 +13,6 @@ use super::routes;
 use super::state::AdminState;
 use crate::clock::millis;
 use crate::failure::Failure;
-use crate::logic::operation::{Goal, Shutdown, Update};
 use crate::service::requests::{Outcome, Request, Seed};
 use crate::{exit, limits};
 

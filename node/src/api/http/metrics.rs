@@ -20,6 +20,9 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, EncodeMet
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use sustain_failover::Role;
+use sustain_failover::pacing::PaceCause;
+use sustain_failover::throttle::ThrottleCause;
 use sustain_proto::ServiceName;
 
 use crate::api::admin::report::NodeReport;
@@ -28,9 +31,6 @@ use crate::api::monitor::cost::Cost;
 use crate::api::monitor::{Safety, Sample, Transfer, overview};
 use crate::clock;
 use crate::config::DurabilityMode;
-use crate::logic::Role;
-use crate::logic::pacing::PaceCause;
-use crate::logic::throttle::ThrottleCause;
 use crate::service::vitals::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sustain_failover::Role;
 use sustain_proto::ServiceName;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -50,7 +51,6 @@ use crate::api::admin::report::ServiceReport;
 use crate::clock::{self, Monotonic};
 use crate::definitions::State;
 use crate::events::Happening;
-use crate::logic::Role;
 use crate::service::ServiceHandle;
 
 /// The time between samples: well below the duration of a failover.

@@ -2,8 +2,9 @@
 
 use std::ops::Deref;
 
+use sustain_failover::outlook::voter_count;
+
 use super::cost::LogTotals;
-use crate::logic::outlook::voter_count;
 use crate::replica::scrub::LostData;
 use crate::service::vitals::Vitals;
 use crate::service::{Flag, LogStatus};

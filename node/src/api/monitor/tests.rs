@@ -1,13 +1,13 @@
 //! Tests of the verdicts, and of what the board derives from them.
 
 use proptest::prelude::*;
+use sustain_failover::Obstacle;
+use sustain_failover::pacing::{PaceCause, Stretch};
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, Term};
 
 use super::alarm::Alarm;
 use super::*;
-use crate::logic::Obstacle;
-use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::application::Docker;
 use crate::service::application::absent_shares;
 use crate::service::vitals::{Fitness, Latencies, Primary, Replication, Takeover, Vitals};

@@ -1,6 +1,8 @@
 //! Logic: answers "is this service safe right now?" from one node's observations, in plain words.
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::Obstacle;
+use sustain_failover::pacing::{PaceCause, Stretch};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
@@ -8,8 +10,6 @@ use super::concern::{Concern, Finding, Impact, findings};
 use super::sample::{Quorum, Sample};
 use super::service_concerns;
 use crate::clock::duration;
-use crate::logic::Obstacle;
-use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::vitals::{Fitness, Primary};
 use crate::service::{Flag, PulseBits, Symptom};
 

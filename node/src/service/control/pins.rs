@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sustain_failover::pins::PinReport;
 use sustain_gossip::RequestError;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Call, Reply};
@@ -10,7 +11,6 @@ use tokio::task::JoinSet;
 
 use super::client::ControlClient;
 use super::envelope::{Note, Rejection};
-use crate::logic::pins::PinReport;
 
 /// A peer's answer to this node's pins.
 #[derive(Debug)]

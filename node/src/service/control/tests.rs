@@ -4,6 +4,7 @@ use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sustain_failover::operation::{Goal, Shutdown, Update};
 use sustain_proto::wire::{Hardware, SharedPin};
 use sustain_proto::{Held, NodeId, PinName, SnapshotId, Term};
 use sustain_store::{KeySource, Secret, Store, StoreOptions};
@@ -11,7 +12,6 @@ use sustain_store::{KeySource, Secret, Store, StoreOptions};
 use super::envelope::{ControlServer, Exchange, Note, Rejection, Topic};
 use crate::failure::Failure;
 use crate::frozen;
-use crate::logic::operation::{Goal, Shutdown, Update};
 use crate::service::access::protocol::{AccessReply, AccessRequest, ConsolePart, Data, ExecOutput};
 use crate::service::jobs::shared_pins::{pin_name, proof};
 use crate::service::types::requests::{Chosen, Freed, Order, Outcome, Progress, Request, Seed, Selector};
@@ -113,7 +113,7 @@ fn the_pins_of_rollbacks_are_frozen() {
 
 #[test]
 fn the_report_of_pins_is_frozen() {
-    let note = Note { from: TERM.node, payload: crate::logic::pins::fuzzing::seed() };
+    let note = Note { from: TERM.node, payload: sustain_failover::pins::fuzzing::seed() };
     frozen::assert_bytes(
         "pin-report",
         &[note.seal(&KEY, NodeId::from_bytes([2; 32]), [9; 16]), note.payload],

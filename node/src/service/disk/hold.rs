@@ -5,15 +5,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use sustain_failover::lease::Lease;
+use sustain_failover::space::{Level, Room};
+use sustain_failover::throttle::{Allowance, Writes};
 use sustain_proto::DiskChange;
 use sustain_vmdriver::is_test_switch_on;
 
 use super::cutter::Cutter;
 use crate::clock::boot_ms;
 use crate::limits::WRITE_GRANT_BYTES_MIN;
-use crate::logic::lease::Lease;
-use crate::logic::space::{Level, Room};
-use crate::logic::throttle::{Allowance, Writes};
 
 /// A flush waits for its commit if the last commit has taken at most this long, and then for twice as long.
 const QUICK_COMMIT_MS: u64 = 4;

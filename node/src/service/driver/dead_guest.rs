@@ -2,14 +2,14 @@
 //! state, which every node would resume.
 
 use rand::RngExt;
+use sustain_failover::Input;
+use sustain_failover::liveness::{Beginning, Judgement};
+use sustain_failover::operation::{Goal, Shutdown};
 use sustain_proto::{NodeId, Term};
 use sustain_vmdriver::KernelState;
 
 use super::Driver;
 use crate::events::NoticeKind;
-use crate::logic::Input;
-use crate::logic::liveness::{Beginning, Judgement};
-use crate::logic::operation::{Goal, Shutdown};
 use crate::service::command::ProbeFailure;
 use crate::service::types::Symptom;
 use crate::service::vm::VmCommand;

@@ -3,12 +3,12 @@
 //! A primary that shuts down needs them for its last state. So does one in disk mode whose majority is about to end:
 //! the writes in its guest's cache could not be committed afterwards, and the others may return without it.
 
+use sustain_failover::{Input, Role};
 use sustain_proto::NodeId;
 use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::config::DurabilityMode;
-use crate::logic::{Input, Role};
 
 impl Driver {
     /// Records that a peer is shutting down, and returns whether the service lets it go.

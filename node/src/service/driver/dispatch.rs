@@ -1,13 +1,13 @@
 //! Passes the commands in the inbox and the reports of the VM thread to the state machine and the jobs.
 
+use sustain_failover::Input;
+use sustain_failover::branches::OrderOptions;
 use sustain_proto::wire::{PowerState, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::Driver;
 use super::listing::{has_new_rival, offered};
 use crate::events::Happening;
-use crate::logic::Input;
-use crate::logic::branches::OrderOptions;
 use crate::service::command::{Command, Listing};
 use crate::service::jobs::durability::{Durable, LevelChange};
 use crate::service::types::Symptom;

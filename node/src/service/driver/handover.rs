@@ -1,5 +1,7 @@
 //! Hands the service over to another node: at a shutdown, on `snapctl move`, or when the disk is full.
 
+use sustain_failover::handover::departure::{Circumstances, Departure, Patience, Step, VmFacts};
+use sustain_failover::{Input, Role};
 use sustain_proto::{NodeId, SnapshotId, Term};
 use sustain_vmdriver::OutputHold;
 use tokio::sync::oneshot;
@@ -7,8 +9,6 @@ use tokio_util::task::TaskTracker;
 
 use super::Driver;
 use crate::events::Happening;
-use crate::logic::handover::departure::{Circumstances, Departure, Patience, Step, VmFacts};
-use crate::logic::{Input, Role};
 use crate::service::command::Answer;
 use crate::service::jobs::peers;
 use crate::service::output::Target;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use sustain_failover::Input;
 use sustain_gossip::BranchView;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, NodeId, ServiceName, Stored, Term};
 use sustain_store::{SnapshotInfo, Store};
 
-use crate::logic::Input;
 use crate::names::members_ever;
 use crate::service::command::{Command, Listing};
 use crate::service::jobs::Context;

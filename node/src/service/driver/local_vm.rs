@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sustain_failover::pacing::Stretch;
 use sustain_proto::wire::Hardware;
 use sustain_vmdriver::{KernelState, MachineSpec};
 
-use crate::logic::pacing::Stretch;
 use crate::service::output::Ports;
 use crate::service::types::{Life, VmSettings, hardware_of};
 use crate::service::vm::{Remainder, VmCommand, VmThread};

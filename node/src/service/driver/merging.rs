@@ -1,9 +1,9 @@
 //! The jobs that deal with a service's other branches: they report, merge, resolve or give up each one.
 
+use sustain_failover::Machine;
 use sustain_proto::Term;
 
 use crate::events::Happening;
-use crate::logic::Machine;
 use crate::service::command::MergeCommand;
 use crate::service::jobs::Context;
 use crate::service::jobs::conflicts::Conflicts;

@@ -1,12 +1,12 @@
 //! Assembles the notes that this node adds to its view, and reads those of the primary.
 
+use sustain_failover::branches::PeerAnswer;
+use sustain_failover::{Input, Presence};
 use sustain_log::Leader;
 use sustain_proto::NodeId;
 
 use super::Driver;
 use crate::config::DurabilityMode;
-use crate::logic::branches::PeerAnswer;
-use crate::logic::{Input, Presence};
 use crate::service::jobs::host::printable;
 use crate::service::types::{Addendum, Flag, Notes, Symptom, UnreadableLog};
 

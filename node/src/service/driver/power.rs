@@ -1,10 +1,10 @@
 //! The service's power state as every node knows it, and what follows from it for clients and for the other jobs.
 
+use sustain_failover::liveness::Beginning;
 use sustain_proto::wire::{Hardware, Lifecycle, PowerState, SharedPin};
 
 use super::Driver;
 use crate::events::{Happening, NoticeKind};
-use crate::logic::liveness::Beginning;
 use crate::service::jobs::shared_pins::proof;
 use crate::service::output::Target;
 use crate::service::types::Symptom;

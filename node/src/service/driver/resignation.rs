@@ -3,11 +3,11 @@
 //! A snapshot that was committed after the election would be a branch that the successor lacks. Its writes would be
 //! lost, and the operator would have to resolve a conflict.
 
+use sustain_failover::Input;
 use sustain_proto::Term;
 
 use super::Driver;
 use super::listing::Lister;
-use crate::logic::Input;
 use crate::service::vm::VmCommand;
 
 /// The longest time for which a slow disk, or a service that does not stop, delays the election.

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use sustain_failover::Machine;
 use sustain_proto::{NodeId, Term};
 use tokio::sync::watch;
 
-use crate::logic::Machine;
 use crate::service::output::{NewestSnapshot, Ports, Target, Upstream};
 use crate::service::proxy::{Copies, WaitingClients};
 

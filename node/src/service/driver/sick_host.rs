@@ -1,11 +1,11 @@
 //! Gives up the service when this node's disk has failed or hangs, when its host rarely runs the guest, or when it has
 //! lost the guest's LAN. For a sick disk, neither the decision nor the step down uses that disk.
 
+use sustain_failover::Input;
+use sustain_failover::handover::departure::{can_continue_elsewhere, must_leave_disk};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use crate::logic::Input;
-use crate::logic::handover::departure::{can_continue_elsewhere, must_leave_disk};
 use crate::service::types::{Flag, PulseBits, Symptom};
 
 /// How long a node that has left its overloaded host stays out of elections.

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use sustain_failover::Obstacle;
 use sustain_proto::{Held, SnapshotId};
 
 use super::Driver;
 use crate::limits;
-use crate::logic::Obstacle;
 use crate::service::command::RunningBranch;
 use crate::service::output::is_gate_disabled;
 use crate::service::status::{Fate, ServiceStatus};

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use sustain_failover::branches::Conditions;
+use sustain_failover::{Effect, Input, Role};
 use sustain_proto::Term;
 use sustain_proto::wire::{Call, Cursor, Message, Readiness, Reply, SnapshotSummary, View};
 use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::events::Happening;
-use crate::logic::branches::Conditions;
-use crate::logic::{Effect, Input, Role};
 use crate::service::command::Command;
 use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use sustain_failover::Input;
+use sustain_failover::branches::{OrderOptions, OrderOutcome};
 use sustain_proto::{NodeId, Term};
 
 use super::Driver;
 use crate::events::NoticeKind;
-use crate::logic::Input;
-use crate::logic::branches::{OrderOptions, OrderOutcome};
 use crate::service::command::Answer;
 use crate::service::jobs::cold_boot::Attempts;
 use crate::service::jobs::fetch::Fetcher;

@@ -2,13 +2,13 @@
 
 use std::io;
 
+use sustain_failover::branches::BranchSettings;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Driver, ServiceParts, ServicePolicy};
 use crate::config::DurabilityMode;
-use crate::logic::branches::BranchSettings;
 use crate::service::handle::{Endpoints, ServiceHandle};
 use crate::service::jobs::probe::Prober;
 use crate::service::types::{Symptom, VmSettings};

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use sustain_failover::Role;
+use sustain_failover::pacing::{PaceCause, Stretch};
+use sustain_failover::throttle::ThrottleCause;
 use sustain_proto::wire::{Heartbeat, PowerState, Pulse, RunRecord};
 use sustain_proto::{Held, NodeId, Term};
 
 use super::Driver;
 use crate::clock::{self, millis};
 use crate::limits;
-use crate::logic::Role;
-use crate::logic::pacing::{PaceCause, Stretch};
-use crate::logic::throttle::ThrottleCause;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::status::{RestoreProof, SiteStatus, SnapshotPace, Standby};
 use crate::service::types::vitals::{Fitness, Primary, Replication, Sign, Vitals};

@@ -1,10 +1,11 @@
 //! Admission control: decides whether clients are served, mostly from the service's type. See docs/guide/types.md.
 
+use sustain_failover::{Machine, Role};
+
 use super::Context;
 use super::host::Host;
 use crate::config::ServiceType;
 use crate::limits;
-use crate::logic::{Machine, Role};
 use crate::service::output::Target;
 use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, VmThread};

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::operation::Update;
 use sustain_vmdriver::{GuestCommand, GuestError, GuestExit};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -11,7 +12,6 @@ use tokio::time::{Instant, sleep};
 
 use super::Context;
 use super::probe::LocalProbe;
-use crate::logic::operation::Update;
 use crate::service::command::Command;
 use crate::service::vm::VmCommand;
 

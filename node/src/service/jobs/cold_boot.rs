@@ -1,9 +1,9 @@
 //! Decides when a takeover boots from the snapshot's disk, because no reachable node can resume its memory.
 
+use sustain_failover::Machine;
 use sustain_proto::Held;
 use sustain_proto::wire::SnapshotSummary;
 
-use crate::logic::Machine;
 use crate::service::vm::ColdBoot;
 
 /// Resumed VMs that must fail on this node before it gives up on their memory. One failure may be chance.

@@ -1,8 +1,9 @@
 //! Reports conflicts, rollbacks and rival primaries in the status and the log.
 
+use sustain_failover::Machine;
+use sustain_failover::branches::Divergence;
+
 use super::Context;
-use crate::logic::Machine;
-use crate::logic::branches::Divergence;
 use crate::service::status::{Conflict, ConflictKind};
 use crate::service::types::Symptom;
 

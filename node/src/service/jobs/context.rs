@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_failover::Timing;
 use sustain_gossip::Cluster;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{NodeId, ServiceName};
@@ -15,7 +16,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::clock::Monotonic;
 use crate::events::{EventLog, Happening};
-use crate::logic::Timing;
 use crate::names::Names;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::command::Command;

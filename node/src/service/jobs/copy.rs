@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use sustain_failover::{Machine, Role};
 use sustain_proto::SnapshotId;
 use sustain_proto::wire::Message;
 use sustain_vmdriver::{Power, VmState};
@@ -16,7 +17,6 @@ use super::Context;
 use super::state_file::StateFile;
 use crate::config::ServiceType;
 use crate::limits;
-use crate::logic::{Machine, Role};
 use crate::service::command::{Command, CopyUpdate};
 use crate::service::output::{Ports, Target};
 use crate::service::proxy::Copies;

@@ -1,11 +1,11 @@
 //! Demotes a replaced primary whose branch is to be merged: its VM stays paused after a final snapshot until the peers
 //! have that snapshot.
 
+use sustain_failover::{Input, Machine, State};
 use sustain_proto::Term;
 
 use super::Context;
 use crate::limits;
-use crate::logic::{Input, Machine, State};
 use crate::service::command::Command;
 use crate::service::vm::{VmCommand, VmThread};
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt};
 use sustain_base::error_chain;
+use sustain_failover::{Machine, Role};
 use sustain_log::Entry;
 use sustain_proto::{SnapshotId, Term};
 use sustain_vmdriver::{Vm, VmState};
@@ -19,7 +20,6 @@ use super::state_file::StateFile;
 use crate::clock::{self, millis};
 use crate::config::ResolvedService;
 use crate::limits;
-use crate::logic::{Machine, Role};
 use crate::replica::log::LogReplicas;
 use crate::service::command::{Answer, Command, Downloaded};
 use crate::service::output::Ports;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use sustain_base::error_chain;
+use sustain_failover::{Machine, implied_durable};
 use sustain_gossip::{BranchView, Retain};
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{Lineage, NodeId, SnapshotId, Term, TermOrigin};
@@ -10,7 +11,6 @@ use sustain_proto::{Lineage, NodeId, SnapshotId, Term, TermOrigin};
 use super::Context;
 use super::merge::Merger;
 use crate::events::Happening;
-use crate::logic::{Machine, implied_durable};
 use crate::replica::follow::follow_rebase;
 
 /// Snapshots remembered as already announced durable: more than a service retains.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::Input;
 use sustain_gossip::{Cluster, ErrorKind, GatherError, RemoteSnapshot, Started};
 use sustain_proto::{RegionName, ServiceName, SnapshotId, Term};
 use sustain_store::{NoProgress, SnapshotInUse, Store};
@@ -12,7 +13,6 @@ use tokio::task::AbortHandle;
 
 use super::Context;
 use crate::events::{EventLog, Happening};
-use crate::logic::Input;
 use crate::service::command::Command;
 use crate::service::types::{Symptom, VmSettings};
 

@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use sustain_failover::{AskedPace, Channel, ChannelOutput, ChannelView, Machine, SnapshotToken};
 use sustain_proto::Term;
 use sustain_vmdriver::{ChannelInput, ChannelLink};
 
 use super::Context;
 use crate::clock;
-use crate::logic::{AskedPace, Channel, ChannelOutput, ChannelView, Machine, SnapshotToken};
 use crate::service::vm::{OpenChannel, VmCommand, VmThread};
 
 #[derive(Default)]

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use sustain_failover::Machine;
 use sustain_proto::wire::Heartbeat;
 
 use super::Context;
 use crate::clock::millis;
 use crate::limits;
-use crate::logic::Machine;
 use crate::service::types::Symptom;
 
 #[derive(Debug, Default)]

@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::branches::PeerAnswer;
+use sustain_failover::handover::target::withdrawal;
+use sustain_failover::{Input, Machine};
 use sustain_gossip::{ErrorKind, RequestError};
 use sustain_log::Position;
 use sustain_proto::wire::{BranchReport, Call, Cursor, Reply, Request, Response};
@@ -11,9 +14,6 @@ use tokio_util::task::TaskTracker;
 
 use super::Context;
 use crate::limits;
-use crate::logic::branches::PeerAnswer;
-use crate::logic::handover::target::withdrawal;
-use crate::logic::{Input, Machine};
 use crate::service::command::{Answer, Command};
 use crate::service::types::{Addendum, Notes};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::logic::Role;
+use sustain_failover::Role;
 
 /// The steps of elections that were logged since there last was a primary or a takeover.
 #[derive(Debug, Default)]

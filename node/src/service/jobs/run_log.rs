@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
+use sustain_failover::Machine;
 use sustain_log::Position;
 use sustain_proto::Term;
 use sustain_proto::wire::RunRecord;
 
 use super::Context;
 use super::state_file::StateFile;
-use crate::logic::Machine;
 
 /// How often a standby persists the progress of the primary, which has its own copy. A guess.
 const STANDBY_SAVE_MS: u64 = 30_000;

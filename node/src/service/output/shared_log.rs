@@ -13,6 +13,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sustain_failover::cpu::Demand;
+use sustain_failover::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
 use sustain_log::{Leader, Pass, Reply, Request, Route, TailSize, ToReplica};
 use sustain_proto::{DiskChange, Held, NodeId, PackId, Term};
 use sustain_vmdriver::{Gateway, OutputHold, Passage, is_test_switch_on};
@@ -22,8 +24,6 @@ use super::waits::Waits;
 use crate::clock::since_ms;
 use crate::config::DurabilityMode;
 use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES, WRITE_GRANT_BYTES_MIN};
-use crate::logic::cpu::Demand;
-use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
 use crate::service::disk::DiskHold;
 
 /// The measurements of which the status shows the median.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use sustain_failover::pacing::Observation;
 
 use super::shared_log::SharedLog;
-use crate::logic::pacing::Observation;
 
 #[derive(Debug, Default)]
 pub(crate) struct Signals {

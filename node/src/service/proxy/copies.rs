@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use sustain_failover::Role;
 use sustain_proto::NodeId;
 
 use crate::limits;
-use crate::logic::Role;
 use crate::service::output::{Ports, Target, Upstream};
 
 /// The copies of a service that this node knows of.

@@ -2,11 +2,11 @@
 //! since wire version 8, and a node ignores the keys that it does not know.
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::space::Level;
 use sustain_log::Position;
 use sustain_proto::Term;
 
 use crate::config::DurabilityMode;
-use crate::logic::space::Level;
 use crate::service::status::RestoreProof;
 
 /// Whether a guest that is powered on has come up.

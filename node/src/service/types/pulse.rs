@@ -1,8 +1,9 @@
 //! Logic: the 32 bits in which a node tells its peers its [`Flag`]s and its [`Symptom`]s. The positions never change.
 
+use sustain_failover::pacing::PaceCause;
+use sustain_failover::throttle::ThrottleCause;
+
 use super::symptoms::Symptom;
-use crate::logic::pacing::PaceCause;
-use crate::logic::throttle::ThrottleCause;
 
 /// A fact about a service on one node that is no fault by itself. The number is the position of its bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

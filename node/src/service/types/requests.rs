@@ -1,13 +1,13 @@
 //! Operators' requests about a service's lifecycle, and the answers. They travel as JSON on the control path.
 
 use serde::{Deserialize, Serialize};
+use sustain_failover::operation::Goal;
 use sustain_proto::wire::Hardware;
 use sustain_proto::{Held, PinName, ServiceName, SnapshotId};
 use sustain_vmdriver::images::{self, SeedError, SshKeys, UserData};
 
 use super::data::Data;
 use crate::failure::Failure;
-use crate::logic::operation::Goal;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_failover::pacing::PaceSettings;
 use sustain_gossip::Cluster;
 use sustain_proto::{Capability, RegionName, ServiceName};
 use sustain_store::{RebasePolicy, Retention, Store};
@@ -12,7 +13,6 @@ use tokio::runtime::Handle;
 
 use crate::clock::millis;
 use crate::config::Network;
-use crate::logic::pacing::PaceSettings;
 use crate::replica::scrub::ScrubWatch;
 
 /// The subdirectory of a service's run directory in which a branch is restored for a merge.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::logic::Input;
+use sustain_failover::Input;
+
 use crate::service::status::Problem;
 
 /// The kinds of problem, in rising order of importance. The status shows the most important one.

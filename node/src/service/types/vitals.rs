@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use prometheus_client::metrics::histogram::Histogram;
+use sustain_failover::Obstacle;
+use sustain_failover::pacing::Stretch;
 use sustain_proto::wire::{PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use super::application::Docker;
 use super::{Flag, Life, PulseBits, Symptoms};
-use crate::logic::Obstacle;
-use crate::logic::pacing::Stretch;
 use crate::service::status::{Conflict, SiteStatus};
 
 /// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.

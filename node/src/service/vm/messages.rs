@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use sustain_failover::handover::departure::Patience;
+use sustain_failover::operation::Step;
+use sustain_failover::pacing::Stretch;
+use sustain_failover::{Input, SnapshotToken};
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::Hardware;
 use sustain_proto::{Held, PinName, SnapshotId, Term, TermOrigin};
@@ -12,10 +16,6 @@ use tokio::sync::oneshot;
 use super::backfill::Remainder;
 use super::rebase::Staging;
 use super::replay::Tail;
-use crate::logic::handover::departure::Patience;
-use crate::logic::operation::Step;
-use crate::logic::pacing::Stretch;
-use crate::logic::{Input, SnapshotToken};
 use crate::service::output::Ports;
 use crate::service::types::requests::{Freed, Seed};
 use crate::service::types::{Symptom, VmSettings};

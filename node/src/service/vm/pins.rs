@@ -3,12 +3,12 @@
 use std::error::Error;
 
 use sustain_base::error_chain;
+use sustain_failover::operation::{Occasion, Step};
 use sustain_proto::PinName;
 
 use super::messages::VmReport;
 use super::running::Position;
 use super::thread::Worker;
-use crate::logic::operation::{Occasion, Step};
 
 /// The pins that a service keeps for each occasion.
 const PINS_KEPT: usize = 3;

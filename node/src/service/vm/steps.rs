@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::Input;
+use sustain_failover::operation::{BootHardware, Step};
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{Held, SnapshotId};
 use sustain_vmdriver::{PortForward, Power, RestoreMode, Vm};
@@ -18,8 +20,6 @@ use super::restore::{PrepareError, Prepared, Restorer};
 use super::revert::Revert;
 use super::running::{Position, Running};
 use super::thread::{Slot, Worker};
-use crate::logic::Input;
-use crate::logic::operation::{BootHardware, Step};
 use crate::service::types::Symptom;
 use crate::service::types::requests::Seed;
 

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use sustain_base::error_chain;
+use sustain_failover::Input;
+use sustain_failover::lease::SUCCESSOR_WAIT_MS;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_vmdriver::{
@@ -29,8 +31,6 @@ use super::replay::Tail;
 use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{Evicting, NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
-use crate::logic::Input;
-use crate::logic::lease::SUCCESSOR_WAIT_MS;
 use crate::replica::repair::Repairer;
 use crate::service::output::{Ports, Signals};
 use crate::service::types::{

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::Role;
 use sustain_proto::Capability;
 use sustain_store::Progress;
 use sustain_vmdriver::Accel;
@@ -25,7 +26,6 @@ use crate::definitions::{Definition, MemberState};
 use crate::events::Happening;
 use crate::exit;
 use crate::failure::Failure;
-use crate::logic::Role;
 
 /// How long this node may take to begin the boot, beyond `lonely-ms`.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,6 +5,8 @@ mod results;
 
 use std::collections::VecDeque;
 
+use sustain_failover::Role;
+use sustain_failover::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step, Update};
 use sustain_proto::wire::{PendingRestart, PowerState, SharedPin};
 use sustain_proto::{Held, PinName, Term};
 use sustain_vmdriver::Passage;
@@ -14,8 +16,6 @@ use tokio::task::AbortHandle;
 use self::polled::Polled;
 use super::Driver;
 use crate::failure::Failure;
-use crate::logic::Role;
-use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step, Update};
 use crate::service::jobs::apply;
 use crate::service::jobs::choose::choose;
 use crate::service::jobs::durability::is_cut_off;

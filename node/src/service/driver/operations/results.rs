@@ -1,10 +1,11 @@
 //! Ends a command: announces its result, and keeps that for the caller.
 
+use sustain_failover::operation::{Goal, Setback};
+
 use super::{Current, verb};
 use crate::events::NoticeKind;
 use crate::exit;
 use crate::failure::Failure;
-use crate::logic::operation::{Goal, Setback};
 use crate::service::driver::Driver;
 use crate::service::jobs::shared_pins::pin_name;
 use crate::service::types::Symptom;

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use sustain_failover::disk_health::Probes;
 use sustain_vmdriver::nameless_file;
 
 use super::reserve::ReserveDisk;
-use crate::logic::disk_health::Probes;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

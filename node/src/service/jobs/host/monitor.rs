@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sustain_base::error_chain;
+use sustain_failover::space::Level;
 use sustain_proto::human::Size;
 use sustain_store::RESERVE_BYTES_MIN;
 use sustain_vmdriver::{
@@ -12,7 +13,6 @@ use sustain_vmdriver::{
 use tokio::sync::watch;
 
 use super::reserve::ReserveDisk;
-use crate::logic::space::Level;
 use crate::service::types::VmSettings;
 use crate::service::vm::HotLink;
 

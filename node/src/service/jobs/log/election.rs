@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sustain_base::error_chain;
+use sustain_failover::synchronous::{Campaign, Elected, NotElected, Origin, Recovery};
 use sustain_gossip::{Cluster, ForwardStream};
 use sustain_log::{Election, Member, Reply, Request, encode};
 use sustain_proto::{NodeId, ServiceName, Term};
@@ -12,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits;
-use crate::logic::synchronous::{Campaign, Elected, NotElected, Origin, Recovery};
 use crate::replica::log::{LogReplicas, read_message};
 
 /// The way to all replicas of one service.

@@ -4,6 +4,8 @@ use std::error::Error;
 use std::path::Path;
 
 use sustain_base::error_chain;
+use sustain_failover::Machine;
+use sustain_failover::branches::{LogFates, TailFate};
 use sustain_log::UnsavedTail;
 use sustain_proto::{ServiceName, Term, TermOrigin};
 use sustain_store::{PushLineage, PushRequest, Store};
@@ -11,8 +13,6 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::limits;
-use crate::logic::Machine;
-use crate::logic::branches::{LogFates, TailFate};
 use crate::replica::log::LogReplicas;
 use crate::replica::log_tails::TailFiles;
 use crate::replica::logged::changes_after;

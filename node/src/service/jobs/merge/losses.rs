@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sustain_base::error_chain;
+use sustain_failover::{Head, Machine, Missing};
 use sustain_gossip::{BranchView, GatherError};
 use sustain_proto::{Held, SnapshotId, Term};
 use sustain_store::NoProgress;
@@ -13,7 +14,6 @@ use sustain_store::NoProgress;
 use super::{Merger, absorb};
 use crate::config::Duration;
 use crate::events::Happening;
-use crate::logic::{Head, Machine, Missing};
 use crate::service::command::{Answer, Command, LossRequest, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;

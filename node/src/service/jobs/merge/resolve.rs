@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use sustain_base::error_chain;
+use sustain_failover::branches::{IdleBranches, Refusal};
+use sustain_failover::{Head, Machine};
 use sustain_proto::wire::{Reply, Resolution, SnapshotSummary};
 use sustain_proto::{Held, PinName, SnapshotId, Stored, Term};
 use tokio::sync::oneshot;
 
 use super::{Merger, absorb};
-use crate::logic::branches::{IdleBranches, Refusal};
-use crate::logic::{Head, Machine};
 use crate::service::command::{Command, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;

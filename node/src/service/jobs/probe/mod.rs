@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use sustain_failover::liveness::{Beginning, Judgement, Liveness, Reply};
+use sustain_failover::{Machine, Role};
 use sustain_gossip::BoxFuture;
 use sustain_proto::Term;
 
@@ -17,8 +19,6 @@ use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::config::compose::STATUS_PORT;
 use crate::limits;
-use crate::logic::liveness::{Beginning, Judgement, Liveness, Reply};
-use crate::logic::{Machine, Role};
 use crate::service::command::{Command, ProbeFailure};
 use crate::service::output::{Ports, Target};
 use crate::service::types::Symptom;

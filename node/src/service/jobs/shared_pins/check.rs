@@ -1,10 +1,10 @@
 //! Compares the table of pins with the store. All of this blocks.
 
 use sustain_base::error_chain;
+use sustain_failover::pins::{Edit, Mirror, Pin, Stock};
 use sustain_proto::{Held, PinName, ServiceName};
 use sustain_store::{PinError, Store};
 
-use crate::logic::pins::{Edit, Mirror, Pin, Stock};
 use crate::service::command::CheckedPins;
 
 /// Updates the table and the store from each other. A pin that the store has removed is released.

@@ -11,6 +11,7 @@ mod peers;
 
 use std::path::Path;
 
+use sustain_failover::pins::{Mirror, Pin, PinReport};
 use sustain_proto::wire::{Lifecycle, SharedPin};
 use sustain_proto::{Held, PinName};
 use tokio::sync::{oneshot, watch};
@@ -19,7 +20,6 @@ use super::Context;
 use super::state_file::StateFile;
 use crate::clock::millis;
 use crate::limits::{PINS_CHECK, PINS_WAITING_MAX};
-use crate::logic::pins::{Mirror, Pin, PinReport};
 use crate::service::command::{CheckedPins, Command, PinCommand};
 use crate::service::control::ControlClient;
 use crate::service::handle::ServiceHandle;

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sustain_base::error_chain;
+use sustain_failover::pins::{PinReport, PinTable};
 use sustain_proto::{Held, NodeId};
 use sustain_store::NoProgress;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{PINS_CHECK, PINS_REFRESH, PINS_TIMEOUT};
-use crate::logic::pins::{PinReport, PinTable};
 use crate::service::control::{ControlClient, PinAnswer};
 
 /// Exchanges tables with each peer at the start and after every change. A peer that does not take part yet asks by

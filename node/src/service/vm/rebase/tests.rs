@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sustain_failover::pacing::PaceSettings;
 use sustain_proto::{NodeId, PackRef, RegionName, ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     DirectoryTarget, NoProgress, PushLineage, PushRequest, RebasePolicy, RegionSource, Retention, Store,
@@ -18,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::Stager;
 use crate::limits;
-use crate::logic::pacing::PaceSettings;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::output::Signals;
 use crate::service::vm::messages::VmReport;

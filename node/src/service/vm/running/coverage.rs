@@ -11,12 +11,12 @@
 
 use std::time::Duration;
 
+use sustain_failover::write_back::WriteBackWait;
 use sustain_proto::Capability;
 
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
-use crate::logic::write_back::WriteBackWait;
 use crate::service::vm::errand::{Errand, Script, start_sync};
 use crate::service::vm::messages::{Start, VmReport};
 use crate::service::vm::recorder::Extent;

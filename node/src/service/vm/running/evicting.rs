@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sustain_base::error_chain;
+use sustain_failover::cache::{Evictor, Space};
 use sustain_proto::SnapshotId;
 use sustain_vmdriver::REGION_DISK;
 use sustain_vmdriver::disk::BlockSource;
 
 use super::Running;
-use crate::logic::cache::{Evictor, Space};
 use crate::replica::repair::Repairer;
 use crate::service::vm::lazy::Backing;
 use crate::service::vm::recorder::Failure;

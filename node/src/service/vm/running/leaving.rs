@@ -3,11 +3,11 @@
 //! A guest that has shut down for this reason is still saved by cuts, so whichever node restores it boots it.
 
 use sustain_base::error_chain;
+use sustain_failover::handover::departure::Patience;
 use sustain_vmdriver::Power;
 
 use super::coverage::Coverage;
 use super::{Activity, Running};
-use crate::logic::handover::departure::Patience;
 use crate::service::vm::messages::VmReport;
 
 /// The time between two requests to shut down.

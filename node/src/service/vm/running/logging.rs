@@ -10,6 +10,8 @@ use std::{io, thread};
 
 use parking_lot::Mutex;
 use sustain_base::error_chain;
+use sustain_failover::pacing::Taken;
+use sustain_failover::throttle::ThrottleCause;
 use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::PushReport;
@@ -18,8 +20,6 @@ use sustain_vmdriver::OutputHold;
 use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits;
-use crate::logic::pacing::Taken;
-use crate::logic::throttle::ThrottleCause;
 use crate::replica::logged::checkpoint_key;
 use crate::service::disk::CutterThread;
 use crate::service::output::{Epoch, SharedLog};

@@ -18,6 +18,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_base::error_chain;
+use sustain_failover::Input;
+use sustain_failover::cpu::DemandMeter;
+use sustain_failover::pacing::{PaceCause, PaceSettings, Pacer, Taken};
+use sustain_failover::throttle::Throttle;
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     Capabilities, Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions,
@@ -48,10 +52,6 @@ use super::recorder::{Failure, begin_push};
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
-use crate::logic::Input;
-use crate::logic::cpu::DemandMeter;
-use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
-use crate::logic::throttle::Throttle;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::output::{Signals, TrialHold};
 use crate::service::types::{Symptom, VmSettings};

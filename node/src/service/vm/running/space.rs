@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use sustain_failover::space::{Level, Owed, Room};
 use sustain_store::{PushReport, RESERVE_BYTES_MIN};
 
 use super::evicting::space_of;
@@ -9,7 +10,6 @@ use super::leaving::Leaving;
 use super::{Phase, Running};
 use crate::clock::millis;
 use crate::limits::SHUTDOWN_TIMEOUT;
-use crate::logic::space::{Level, Owed, Room};
 use crate::service::output::SharedLog;
 
 /// The time between two looks at the free space: while the guest writes or is limited, and otherwise.

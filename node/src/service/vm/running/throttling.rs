@@ -1,7 +1,9 @@
-//! Slows down the guest of a synchronous service as its [`Throttle`](crate::logic::throttle::Throttle) decides, and
+//! Slows down the guest of a synchronous service as its [`Throttle`](sustain_failover::throttle::Throttle) decides, and
 //! pauses a guest with outbound access while its boot is replicated.
 
 use sustain_base::error_chain;
+use sustain_failover::cpu::Demand;
+use sustain_failover::throttle::{Decision, Load, Sample, Sampling, ThrottleCause, WriteLoad};
 use sustain_log::limits::{PAGE_BYTES, UNSAVED_CHUNKS_MAX};
 use sustain_proto::Capability;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
@@ -9,8 +11,6 @@ use sustain_vmdriver::{OutputHold, REGION_RAM};
 use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits::COPIED_BYTES_MAX;
-use crate::logic::cpu::Demand;
-use crate::logic::throttle::{Decision, Load, Sample, Sampling, ThrottleCause, WriteLoad};
 use crate::service::vm::recorder::Recorder;
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its

@@ -1,7 +1,0 @@
-//! A primary gives its service to another node. `ARCHITECTURE.md` traces a move through these modules.
-
-pub(crate) mod departure;
-mod rounds;
-pub(crate) mod target;
-
-pub use rounds::{HandOver, HandOverStep};
