@@ -17,7 +17,7 @@ pub(super) const LOG_RECOVERED: Option<u64> = Some(u64::MAX);
 
 /// At most [`limits::RUNS_MAX`] records.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     /// Each record, with the value of `changes` at its last change.
     records: BTreeMap<Run, (RunRecord, u64)>,
     pub(super) changes: u64,
@@ -41,7 +41,7 @@ impl Ledger {
     }
 
     /// Merges facts into the record of their run.
-    pub fn add(&mut self, facts: RunRecord) {
+    pub(crate) fn add(&mut self, facts: RunRecord) {
         let run = facts.term.run();
         let before = self.records.get(&run).map(|(record, _)| *record);
         let after = before.map_or(facts, |before| before.join(facts));

@@ -30,7 +30,7 @@ pub(crate) enum ProbeAction {
 
 /// The probe state of one peer.
 #[derive(Debug, Clone)]
-pub struct PeerState {
+pub(crate) struct PeerState {
     /// Whether the peer answers probes.
     pub(crate) reachable: bool,
     /// The time at which `reachable` last changed.
@@ -55,7 +55,7 @@ pub(crate) struct ProbeTable {
 impl ProbeTable {
     /// Creates a table in which every peer is unreachable. The first probes are spread over one interval. `nonce`
     /// must be random, so that late replies to an earlier process are ignored.
-    pub fn new(
+    pub(crate) fn new(
         interval_ms: u64,
         timeout_ms: u64,
         now_ms: u64,
@@ -83,7 +83,7 @@ impl ProbeTable {
     }
 
     /// Returns the actions that are due.
-    pub fn tick(&mut self, now_ms: u64) -> Vec<ProbeAction> {
+    pub(crate) fn tick(&mut self, now_ms: u64) -> Vec<ProbeAction> {
         // If this node itself stalled, it may have missed replies, so it restarts every timeout.
         let stalled = now_ms.saturating_sub(self.ticked_ms) > self.interval_ms + self.timeout_ms / 2;
         self.ticked_ms = now_ms;
@@ -117,7 +117,7 @@ impl ProbeTable {
     }
 
     /// Records a reply. Returns true if the peer became reachable. Ignores a nonce that was not sent to this peer.
-    pub fn answered(&mut self, peer: NodeId, nonce: u64, now_ms: u64) -> bool {
+    pub(crate) fn answered(&mut self, peer: NodeId, nonce: u64, now_ms: u64) -> bool {
         let Some(state) = self.peers.get_mut(&peer) else {
             return false;
         };

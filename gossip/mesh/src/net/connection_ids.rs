@@ -30,7 +30,7 @@ pub(crate) struct RandomIds {
 
 impl RandomIds {
     /// `seed` must differ from run to run.
-    pub fn new(tag: [u8; 4], seed: [u8; 32]) -> Self {
+    pub(crate) fn new(tag: [u8; 4], seed: [u8; 32]) -> Self {
         Self { tag, random: StdRng::from_seed(seed) }
     }
 }

@@ -28,7 +28,7 @@ impl Duplicate {
 
 /// Findings and refusals, each with its expiry time. There is at most one of each per member.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub(crate) struct Findings {
     lifetime_ms: u64,
     withdrawal_ms: u64,
     found: BTreeMap<NodeId, (Duplicate, u64)>,
@@ -38,12 +38,12 @@ pub struct Findings {
 
 impl Findings {
     /// A finding lasts for `lifetime_ms` unless it is repeated, a withdrawal for `withdrawal_ms`.
-    pub fn new(lifetime_ms: u64, withdrawal_ms: u64) -> Self {
+    pub(crate) fn new(lifetime_ms: u64, withdrawal_ms: u64) -> Self {
         Self { lifetime_ms, withdrawal_ms, ..Self::default() }
     }
 
     /// Records that two processes use the key of `node`. Returns true if that is new.
-    pub fn record(&mut self, node: NodeId, duplicate: Duplicate, now_ms: u64) -> bool {
+    pub(crate) fn record(&mut self, node: NodeId, duplicate: Duplicate, now_ms: u64) -> bool {
         let before = self.found.insert(node, (duplicate, now_ms.saturating_add(self.lifetime_ms)));
         before.is_none_or(|(_, until_ms)| until_ms <= now_ms)
     }
@@ -57,7 +57,7 @@ impl Findings {
     ///
     /// Peers can disagree when both processes start together. The process with fewer peers then withdraws; in a
     /// tie the peer with the greatest id decides.
-    pub fn refused(
+    pub(crate) fn refused(
         &mut self,
         by: NodeId,
         duplicate: Duplicate,
@@ -77,7 +77,7 @@ impl Findings {
     }
 
     /// The reason why this process is excluded from the cluster, if it is.
-    pub fn withdrawn(&self, now_ms: u64) -> Option<Duplicate> {
+    pub(crate) fn withdrawn(&self, now_ms: u64) -> Option<Duplicate> {
         self.withdrawn.filter(|(_, until_ms)| *until_ms > now_ms).map(|(duplicate, _)| duplicate)
     }
 }

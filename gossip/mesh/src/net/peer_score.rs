@@ -164,7 +164,7 @@ pub(crate) struct PeerScores {
 
 impl PeerScores {
     /// Records a violation. Returns the ban if this violation starts one.
-    pub fn misbehaved(&mut self, node: NodeId, violation: Violation, now_ms: u64) -> Option<Ban> {
+    pub(crate) fn misbehaved(&mut self, node: NodeId, violation: Violation, now_ms: u64) -> Option<Ban> {
         self.make_room(node, now_ms);
         let record = self.nodes.entry(node).or_default();
         if now_ms.saturating_sub(record.last_ms) >= FORGIVEN_MS {
@@ -188,12 +188,12 @@ impl PeerScores {
     }
 
     /// The node's current ban, if any.
-    pub fn ban_of(&self, node: &NodeId, now_ms: u64) -> Option<Ban> {
+    pub(crate) fn ban_of(&self, node: &NodeId, now_ms: u64) -> Option<Ban> {
         self.nodes.get(node)?.ban.filter(|it| it.until_ms > now_ms)
     }
 
     /// Forgets a node.
-    pub fn forget(&mut self, node: &NodeId) {
+    pub(crate) fn forget(&mut self, node: &NodeId) {
         self.nodes.remove(node);
     }
 

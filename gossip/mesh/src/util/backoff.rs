@@ -18,7 +18,7 @@ impl Backoff {
     }
 
     /// Records a failure and returns the delay in milliseconds.
-    pub fn failed(&mut self, random: &mut impl Rng) -> u64 {
+    pub(crate) fn failed(&mut self, random: &mut impl Rng) -> u64 {
         let pause_ms = self.ms_next;
         self.ms_next = (pause_ms.saturating_mul(2)).min(self.ms_max);
         random.random_range(pause_ms.div_ceil(2)..=pause_ms)

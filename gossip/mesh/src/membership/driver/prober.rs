@@ -20,7 +20,11 @@ pub(crate) enum ProbeEvent {
 }
 
 /// Probes until the cluster stops.
-pub async fn run(membership: Arc<Membership>, mut events: mpsc::Receiver<ProbeEvent>, mut table: ProbeTable) {
+pub(crate) async fn run(
+    membership: Arc<Membership>,
+    mut events: mpsc::Receiver<ProbeEvent>,
+    mut table: ProbeTable,
+) {
     loop {
         let pause_ms = table.wake_ms().saturating_sub(membership.net.now_ms());
         tokio::select! {

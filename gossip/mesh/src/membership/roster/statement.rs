@@ -24,7 +24,7 @@ pub fn sign<T: Statement>(key: &NodeKey, body: T) -> Result<Signed<T>, Statement
 ///
 /// # Errors
 /// Fails if the signature is not that of the named signer.
-pub fn check<T: Statement>(signed: &Signed<T>) -> Result<(), StatementError> {
+pub(crate) fn check<T: Statement>(signed: &Signed<T>) -> Result<(), StatementError> {
     let bytes = signed.body.signed_bytes()?;
     UnparsedPublicKey::new(&ED25519, signed.body.signer().as_bytes())
         .verify(&bytes, &signed.signature.to_bytes())

@@ -10,7 +10,7 @@ use super::incarnation::Incarnation;
 
 /// A defect of a packet that does not depend on the receiver's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// The packet is malformed or too large.
     Malformed,
     /// The packet's source is not its sender, or its destination is not its receiver.
@@ -18,7 +18,7 @@ pub enum Fault {
 }
 
 /// Checks a packet that `from` sent to `me`.
-pub fn fault(me: NodeId, from: NodeId, bytes: &[u8]) -> Option<Fault> {
+pub(crate) fn fault(me: NodeId, from: NodeId, bytes: &[u8]) -> Option<Fault> {
     match Packet::decode(bytes).filter(|_| bytes.len() <= PACKET_BYTES_MAX) {
         None => Some(Fault::Malformed),
         Some(Packet { header, .. }) if header.src.node != from || header.dst.node != me => {

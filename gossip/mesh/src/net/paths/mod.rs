@@ -192,7 +192,7 @@ impl Paths {
     }
 
     /// The number of peers to which joining nodes are passed on.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn inviters(&self) -> usize {
         self.socket.router.lock().inviters.len()
     }
