@@ -21,6 +21,7 @@ mod frozen;
 mod graph;
 mod guest;
 mod help;
+mod host;
 mod image_lock;
 mod install;
 mod interrupt;
@@ -34,6 +35,7 @@ mod snapshot_name;
 mod target;
 mod text;
 mod tilde;
+mod upload;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;

@@ -10,10 +10,10 @@ use sustain_node::config::ServiceSpec;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::copier::Format;
-use super::host::cannot;
 use super::ports::Network;
 use super::project::Project;
+use crate::host::cannot;
+use crate::upload::Format;
 
 const INSTALLED: &str = "/usr/lib/sustain/appliance";
 const HOW_TO_GET: &str = "install the package sustain-appliance, which `make appliance` builds";

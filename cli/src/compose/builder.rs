@@ -9,8 +9,8 @@ use clap::ValueEnum;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT, cannot};
 use super::translate::build::{Build, Dockerfile};
+use crate::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT, cannot};
 
 /// The number of lines that are shown of a failed build's messages.
 const MESSAGE_LINES: usize = 40;

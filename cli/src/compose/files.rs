@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::copier::tree::Tree;
-use super::copier::{Format, Parcel};
-use super::host::{Host, cannot};
 use super::project::Project;
 use super::room::Room;
 use super::translate::Mount;
+use crate::host::{Host, cannot};
 use crate::progress::Bar;
+use crate::upload::tree::Tree;
+use crate::upload::{Format, Parcel};
 
 /// The size from which a mount may be a library that should stay where it is.
 const LARGE_BYTES: u64 = 50 << 30;

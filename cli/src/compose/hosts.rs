@@ -9,12 +9,12 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_node::routes::{self, Host as Node};
 
-use super::copier::tree::Tree;
-use super::host::{Host, cannot};
 use super::ports::Network;
 use super::project::Project;
 use crate::client::{CallError, Client};
+use crate::host::{Host, cannot};
 use crate::text;
+use crate::upload::tree::Tree;
 
 /// A cluster of up to this many nodes needs each one to protect a service.
 const INDISPENSABLE_MAX: usize = 3;

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{self, COPY_TIMEOUT, Host, cannot};
 use super::images::{Image, Reference};
+use crate::host;
+use crate::host::{COPY_TIMEOUT, Host, cannot};
 
 /// The annotations that name an image in an OCI layout. The first may hold only a tag.
 const NAME: &str = "org.opencontainers.image.ref.name";

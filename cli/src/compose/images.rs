@@ -7,7 +7,7 @@ use serde_json::Value;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT};
+use crate::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT};
 
 /// The guest names each image by its ID in this repository, so loading one never changes what a running version uses.
 const REPOSITORY: &str = "sustain.invalid/image";

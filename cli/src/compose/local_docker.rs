@@ -8,7 +8,7 @@ use serde_json::Value;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{Host, QUERY_TIMEOUT};
+use crate::host::{Host, QUERY_TIMEOUT};
 
 pub(super) const STOP_FIRST: &str = "stop the application first, for example with `docker compose stop`";
 

@@ -2,11 +2,10 @@
 //!
 //! | module | role |
 //! |---|---|
-//! | `host`, `appliance` | this machine's programs, and its copy of the appliance |
+//! | `appliance` | this machine's copy of the appliance |
 //! | `sources`, `project` | find a project's files, and read them with Compose itself |
 //! | `translate`, `ports` | adapt the result to the guest, and derive the forwards |
 //! | `supply`, `images`, `image_archive`, `builder` | find or build the images |
-//! | `copier` | packs files into archives, also for `snapctl cp` |
 //! | `files`, `aliases` | the bind mounts, and those that share a directory |
 //! | `volumes`, `layout`, `local_docker` | find the data of imported volumes |
 //! | `room`, `hosts` | check that the guest and the nodes can take the application |
@@ -17,9 +16,7 @@
 mod aliases;
 pub(crate) mod appliance;
 pub(crate) mod builder;
-pub(crate) mod copier;
 pub(crate) mod files;
-pub(crate) mod host;
 pub(crate) mod hosts;
 mod image_archive;
 mod images;

@@ -10,12 +10,12 @@ use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
 use sustain_vmdriver::CommonCpu;
 
-use super::host::Host;
 use super::ports::{Network, Published};
 use super::project::{Occasion, Project};
 use super::translate::Cure;
 use super::translate::demands::Demands;
 use super::translate::shares::{Protocol, Share};
+use crate::host::Host;
 use crate::text;
 
 /// The rates in bytes a second at which data moves in with disk mode. Gigabit Ethernet carries a copy for each of two

@@ -12,13 +12,13 @@ use sustain_node::operations::Failure;
 use super::aliases::{self, Aliases, real_path};
 use super::appliance::Appliance;
 use super::files::Packed;
-use super::host::Host;
 use super::ports::{Network, Published};
 use super::sources::{Merged, Sources};
 use super::translate::{
     HOST_FILES, Object, Translation, cleaned, entries, escaped, secret_variables, translate, unescaped,
 };
 use super::volumes::Import;
+use crate::host::Host;
 
 /// The name of the container of --image.
 const SINGLE_NAME: &str = "app";

@@ -8,18 +8,19 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::appliance::{Appliance, SYSTEM_OFFSET};
-use super::copier::stream::Stream;
-use super::copier::tree::Tree;
-use super::copier::{Format, Parcel};
 use super::files::Packed;
-use super::host::{Host, cannot};
 use super::images::Image;
 use super::project::Project;
-use super::room::{Room, Size};
+use super::room::Room;
 use super::supply::Supply;
 use super::translate::{Needs, entries, unescaped};
 use super::volumes::Import;
+use crate::host::{Host, cannot};
 use crate::output::to_value;
+use crate::upload::Size;
+use crate::upload::stream::Stream;
+use crate::upload::tree::Tree;
+use crate::upload::{Format, Parcel};
 
 /// The label whose change makes Compose recreate a container when only its files have changed.
 const INPUTS_LABEL: &str = "sustain.inputs";

@@ -4,6 +4,7 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use crate::text;
+use crate::upload::Size;
 
 /// The part of a new data partition that its inodes and its journal take, as a divisor.
 const OVERHEAD_DIVISOR: u64 = 32;
@@ -12,13 +13,6 @@ const OVERHEAD_DIVISOR: u64 = 32;
 const BYTES_PER_INODE: u64 = 16 << 10;
 const SMALL_BYTES_PER_INODE: u64 = 4 << 10;
 const SMALL_BYTES: u64 = 512 << 20;
-
-/// An amount of blocks, in bytes, and of inodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Size {
-    pub(crate) bytes: u64,
-    pub(crate) files: u64,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Room(Size);

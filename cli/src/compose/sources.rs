@@ -8,9 +8,9 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::appliance::Appliance;
-use super::host::{Host, QUERY_TIMEOUT, cannot};
 use super::passwords;
 use super::translate::{Object, cleaned, unescaped};
+use crate::host::{Host, QUERY_TIMEOUT, cannot};
 
 /// The default names of a project's file and of its override file, in Compose's order of preference.
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];

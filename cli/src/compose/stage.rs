@@ -16,12 +16,12 @@ use sustain_node::operations::Failure;
 use sustain_proto::wire::PowerState;
 
 use super::appliance::Features;
-use super::host::{Host, cannot};
 use super::lines::Lines;
 use super::ports::{FORWARDS_FILE, SavedForwards};
 use super::project::Record;
 use super::revision::{Content, Part, Revision};
 use super::room::Room;
+use crate::host::{Host, cannot};
 use crate::output::Output;
 use crate::progress::Bar;
 use crate::session::{Guest, Sink};

@@ -8,12 +8,12 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 
 use super::builder::Builder;
-use super::host::{Host, cannot};
 use super::image_archive;
 use super::images::{Image, Reference};
 use super::project::{Occasion, Project};
 use super::translate::build::{Build, Dockerfile};
 use super::translate::{Needs, PullPolicy};
+use crate::host::{Host, cannot};
 
 const USE_AN_ARCHIVE: &str = "--image-archive takes an image from a file of `docker save`";
 
@@ -205,7 +205,7 @@ fn builds_on_any(needs: &Needs, others: &[&Needs]) -> bool {
         Dockerfile::Inline(text) => text.clone(),
         // The build reports a file that cannot be read.
         Dockerfile::Path(path) if path.is_file() => {
-            std::fs::File::open(path).and_then(super::host::read).unwrap_or_default()
+            std::fs::File::open(path).and_then(crate::host::read).unwrap_or_default()
         }
         Dockerfile::Path(_) => String::new(),
     };

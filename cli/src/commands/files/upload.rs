@@ -10,14 +10,14 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::quoted_path;
 
-use crate::compose::copier::tree::Tree;
-use crate::compose::copier::{Format, Parcel};
 use crate::compose::revision::{Content, Part};
 use crate::compose::room::Room;
 use crate::compose::stage::{Answer, Stager};
 use crate::output::Output;
 use crate::session::Guest;
 use crate::target::Selection;
+use crate::upload::tree::Tree;
+use crate::upload::{Format, Parcel};
 use crate::{compose, text};
 
 const RECEIVE: &str = include_str!("receive.sh");

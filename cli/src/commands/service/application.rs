@@ -14,7 +14,6 @@ use sustain_proto::human::escaped;
 use crate::commands::exec::variable;
 use crate::compose::appliance::Appliance;
 use crate::compose::builder::Builder;
-use crate::compose::host::Host;
 use crate::compose::plan::Plan;
 use crate::compose::ports::{Network, adapt_forwards};
 use crate::compose::project::{Project, Reader, Record};
@@ -24,6 +23,7 @@ use crate::compose::stage::Stager;
 use crate::compose::supply::Supply;
 use crate::compose::volumes::{self, Wishes};
 use crate::compose::{files, hosts};
+use crate::host::Host;
 use crate::output::Output;
 use crate::session::Guest;
 

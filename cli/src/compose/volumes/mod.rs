@@ -12,15 +12,17 @@ use serde_json::Value;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 
-use super::copier::stream::Stream;
-use super::copier::survey::Survey;
-use super::copier::tree::Tree;
-use super::copier::{Format, Parcel};
-use super::host::{self, COPY_TIMEOUT, Host, cannot};
 use super::layout::{Layout, relative};
 use super::local_docker::{self, Anonymous, STOP_FIRST};
 use super::project::{Occasion, Project};
-use super::room::{Room, Size};
+use super::room::Room;
+use crate::host;
+use crate::host::{COPY_TIMEOUT, Host, cannot};
+use crate::upload::Size;
+use crate::upload::stream::Stream;
+use crate::upload::survey::Survey;
+use crate::upload::tree::Tree;
+use crate::upload::{Format, Parcel};
 
 /// The value of --import-volume.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::process::Command;
 
 use super::*;
-use crate::compose::host::QUERY_TIMEOUT;
+use crate::host::QUERY_TIMEOUT;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 

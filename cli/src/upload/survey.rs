@@ -12,7 +12,7 @@ use sustain_node::operations::Failure;
 
 use super::tree::{Entry, FileId, Tree, id};
 use super::users::used_files;
-use crate::compose::host::cannot;
+use crate::host::cannot;
 use crate::interrupt::Interrupt;
 
 /// The size of a block in the guest.

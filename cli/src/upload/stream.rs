@@ -13,7 +13,8 @@ use sustain_node::operations::Failure;
 
 use super::survey::Survey;
 use super::tree::Tree;
-use crate::compose::host::{self, COPY_TIMEOUT, Host, cannot};
+use crate::host;
+use crate::host::{COPY_TIMEOUT, Host, cannot};
 use crate::interrupt::Interrupt;
 
 /// The number of bytes that are held back. They include the padding of an archive, and a small last member.

@@ -9,7 +9,7 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::quoted_path;
 
-use crate::compose::host::cannot;
+use crate::host::cannot;
 use crate::interrupt::Interrupt;
 
 #[derive(Debug, Clone)]

@@ -23,8 +23,14 @@ use sustain_proto::human::quoted_path;
 use self::stream::Stream;
 use self::survey::{Property, Survey, Tally};
 use self::tree::Tree;
-use super::host::{Host, cannot};
-use super::room::Size;
+use crate::host::{Host, cannot};
+
+/// An amount of blocks, in bytes, and of inodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Size {
+    pub(crate) bytes: u64,
+    pub(crate) files: u64,
+}
 
 /// The options of tar for attributes. ACLs travel among them, in which form their users and groups are numbers.
 const WITH_ATTRIBUTES: [&str; 4] = [

@@ -17,8 +17,8 @@ use crate::interrupt::Interrupt;
 use crate::output::Output;
 
 /// The time allowed for a program that only reads settings, and for one that copies data.
-pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(120);
-pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 
 /// The most that is read of a program's output.
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
@@ -31,15 +31,15 @@ const PIPE_BYTES: usize = 64 << 10;
 pub(crate) struct Host {
     scratch: TempDir,
     /// The caller's home directory, also under sudo.
-    pub(super) home: PathBuf,
-    pub(super) interrupt: Interrupt,
+    pub(crate) home: PathBuf,
+    pub(crate) interrupt: Interrupt,
     pub(crate) output: Output,
 }
 
 /// What a successful program has printed.
-pub(super) struct Printed {
-    pub(super) data: String,
-    pub(super) messages: String,
+pub(crate) struct Printed {
+    pub(crate) data: String,
+    pub(crate) messages: String,
 }
 
 /// Returns a function that describes an error with a file or program.
@@ -49,7 +49,7 @@ pub(crate) fn cannot(verb: &str, path: &Path) -> impl Fn(io::Error) -> Failure +
 }
 
 /// Returns a command for tar that does not depend on the user's settings.
-pub(super) fn tar() -> Command {
+pub(crate) fn tar() -> Command {
     let mut command = Command::new("tar");
     command.env_remove("TAR_OPTIONS").env("LC_ALL", "C");
     command
@@ -78,7 +78,7 @@ impl Host {
         Ok(path)
     }
 
-    pub(super) fn check_interrupt(&self) -> Result<(), Failure> {
+    pub(crate) fn check_interrupt(&self) -> Result<(), Failure> {
         if self.interrupt.is_set() { Err(Failure::new(exit::INTERRUPTED, "interrupted")) } else { Ok(()) }
     }
 
@@ -90,7 +90,7 @@ impl Host {
     }
 
     /// Runs a program. If it fails, the error is `what`, followed by the program's own message.
-    pub(super) fn run(
+    pub(crate) fn run(
         &self,
         command: &mut Command,
         timeout: Duration,
@@ -104,7 +104,7 @@ impl Host {
     /// Like [`Self::run`], with an input and a receiver for the output. Returns the program's messages.
     ///
     /// All streams are pipes, because a program in a snap may not use our temporary files, even if they are open.
-    pub(super) fn pipe(
+    pub(crate) fn pipe(
         &self,
         command: &mut Command,
         input: String,
@@ -203,7 +203,7 @@ impl Write for Bounded {
 }
 
 /// Reads a file from its start, up to a bound.
-pub(super) fn read(mut file: File) -> io::Result<String> {
+pub(crate) fn read(mut file: File) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
