@@ -12,9 +12,9 @@ const SKIPPED_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The node.
-    pub(crate) node: NodeId,
+    pub node: NodeId,
     /// The incarnation number.
-    pub(crate) number: u64,
+    pub number: u64,
 }
 
 impl Incarnation {

@@ -31,8 +31,8 @@ pub(crate) fn fault(me: NodeId, from: NodeId, bytes: &[u8]) -> Option<Fault> {
 /// A decoded packet.
 #[derive(Debug, Clone)]
 pub struct Packet {
-    pub(crate) header: Header<Incarnation>,
-    pub(crate) updates: Option<Vec<Member<Incarnation>>>,
+    pub header: Header<Incarnation>,
+    pub updates: Option<Vec<Member<Incarnation>>>,
 }
 
 impl Packet {
