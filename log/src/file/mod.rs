@@ -23,6 +23,7 @@ use self::packs::Packs;
 use self::segments::Segments;
 use self::table::TABLE_BYTES;
 use self::v1::Frames;
+use crate::chain::Chain;
 use crate::entry::{Entry, Position};
 use crate::limits::{FILE_SLACK_BYTES, SEGMENT_BYTES};
 use crate::protocol::messages::{Reply, Request};
@@ -282,13 +283,27 @@ impl LogFile {
             Storage::Frames(frames) => {
                 !self.has_segments && !frames.is_cluttered(&self.replica, self.slack_bytes)
             }
-            Storage::Segments(segments) => !segments.is_cluttered(&self.replica),
+            Storage::Segments(segments) => {
+                !segments.is_cluttered(&self.replica) && !self.wastes_space(segments)
+            }
         };
         if !is_usable {
             self.storage = Storage::Unwritten;
             self.rewrite()?;
         }
         record.map_or(Ok(()), |record| self.append(record).inspect_err(|_| self.distrust()))
+    }
+
+    /// Whether a nearly full disk needs the slots that a nearly empty file keeps for the next burst, and has room for a
+    /// new file.
+    fn wastes_space(&self, segments: &Segments) -> bool {
+        let file_bytes = segments.file_bytes();
+        let needed_bytes = self.replica.chain.as_ref().map_or(0, Chain::bytes) as u64 + self.slack_bytes / 2;
+        file_bytes > 4 * needed_bytes
+            && self
+                .disk
+                .free_bytes(self.folder())
+                .is_some_and(|free| (2 * needed_bytes..4 * file_bytes).contains(&free))
     }
 
     fn append(&mut self, record: Record) -> io::Result<()> {

@@ -206,6 +206,10 @@ impl Segments {
         self.last.end
     }
 
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.table.file_bytes()
+    }
+
     /// The file that has all pieces of a pack.
     pub(super) fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
         self.packs.complete(id)

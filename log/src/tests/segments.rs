@@ -94,6 +94,22 @@ fn a_file_shrinks_after_a_long_log() {
 }
 
 #[test]
+fn a_file_gives_its_spare_slots_to_a_disk_that_is_nearly_full() {
+    let mut pair = Pair::new();
+    pair.append(0, 0, None);
+    (0..12).for_each(|_| pair.append(1, 10_000, None));
+    pair.append(1, 10, Some(0));
+    for (free_bytes, shrinks) in [(1 << 30, false), (500, false), (100_000, true)] {
+        pair.disk.report_free(free_bytes);
+        (0..3).for_each(|_| pair.append(1, 10, None));
+        assert_eq!(contents(&pair.disk).len() < 30_000, shrinks, "with {free_bytes} bytes free");
+    }
+    let reopened = open(&pair.disk, 8);
+    assert_eq!(reopened.reset(), None);
+    assert_eq!(entries(&reopened), entries(&pair.log));
+}
+
+#[test]
 fn damage_before_the_last_frame_changes_the_incarnation_unless_the_other_table_has_those_bytes() {
     let disk = empty_disk();
     assert_eq!(handle(&mut open(&disk, INCARNATION), &requests()[..4]), 4);

@@ -34,6 +34,10 @@ fn not_found() -> io::Error {
 }
 
 impl Disk for Simulated {
+    fn free_bytes(&self, _: &Path) -> Option<u64> {
+        self.machine().free_bytes
+    }
+
     fn create_folder(&self, path: &Path) -> io::Result<()> {
         if self.look()?.names.now.contains_key(path) {
             return Ok(());

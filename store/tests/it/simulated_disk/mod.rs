@@ -57,6 +57,8 @@ struct Machine {
     calls: u64,
     /// The number of reading calls so far.
     reads: u64,
+    /// The space that the disk reports, which limits no write.
+    free_bytes: Option<u64>,
     fault: Option<(u64, Fault)>,
     /// A triggered fault that persists.
     lasting: Option<Fault>,
@@ -167,6 +169,11 @@ impl Simulated {
             }
             _ => Ok(machine),
         }
+    }
+
+    #[allow(dead_code, reason = "only the log's tests use it")]
+    pub(crate) fn report_free(&self, bytes: u64) {
+        self.machine().free_bytes = Some(bytes);
     }
 
     /// The number of reading calls so far.
