@@ -78,19 +78,19 @@ mod tests {
     use super::*;
 
     fn count(text: &str) -> usize {
-        check_logic(&Source::new("node/src/logic/a.rs", text)).len()
+        check_logic(&Source::new("failover/src/a.rs", text)).len()
     }
 
     #[test]
     fn logic_is_known_by_folder_or_first_line() {
         let logic = |path: &str, text: &str| is_logic(&Source::new(path, text));
         assert!(logic("proto/src/a.rs", "") && logic("failover/src/a.rs", ""));
-        assert!(logic("node/src/logic/a.rs", ""));
-        assert!(logic("node/src/logic/deep/a.rs", ""));
+        assert!(logic("failover/src/a.rs", ""));
+        assert!(logic("failover/src/deep/a.rs", ""));
         assert!(logic("gossip/src/a.rs", "//! Logic: the overlay.\n"));
         assert!(!logic("gossip/src/a.rs", "//! The logic of sockets.\n"));
         assert!(!logic("node/src/logic.rs", ""));
-        assert!(!logic("node/src/logic/a/tests.rs", ""));
+        assert!(!logic("failover/src/a/tests.rs", ""));
         assert!(!logic("proto/tests/a.rs", ""));
     }
 

@@ -89,11 +89,17 @@ impl Library {
     }
 
     pub(super) fn wait_until_pcs_are_safe(&self) {
-        if !self.are_pcs_safe_within(self.counter.timeout) {
-            let reports: Vec<String> =
-                self.pcs().into_iter().map(|node| self.usage(node) + &self.report(node)).collect();
-            panic!("the service is not safe:\n{}\n{}", reports.join("\n"), self.counter.logs());
-        }
+        assert!(
+            self.are_pcs_safe_within(self.counter.timeout),
+            "the service is not safe:\n{}",
+            self.evidence()
+        );
+    }
+
+    fn evidence(&self) -> String {
+        let reports: Vec<String> =
+            self.pcs().into_iter().map(|node| self.usage(node) + &self.report(node)).collect();
+        format!("{}\n{}", reports.join("\n"), self.counter.logs())
     }
 
     /// The space of a node's directories.
@@ -114,7 +120,7 @@ impl Library {
         for at in mib {
             let began = Instant::now();
             let written = self.write(&mut client, blocks(at..at + 1));
-            written.unwrap_or_else(|error| panic!("MiB {at}: {error}\n{}", self.counter.logs()));
+            written.unwrap_or_else(|error| panic!("MiB {at}: {error}\n{}", self.evidence()));
             longest = longest.max(began.elapsed());
         }
         longest

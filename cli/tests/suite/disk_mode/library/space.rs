@@ -1,5 +1,6 @@
 //! Disks that the guest's own data fill.
 
+use std::ops::Range;
 use std::process::Command;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -17,14 +18,20 @@ const SLOW: Duration = Duration::from_secs(5);
 impl Library {
     /// Writes from this MiB on until a node reports the shortage, and returns the end.
     pub(super) fn fill_up(&mut self, from_mib: u64, node: usize) -> u64 {
+        let end = self.write_until_shortage(from_mib..DATA_MIB, node);
+        end.unwrap_or_else(|| panic!("the disks have not filled\n{}", self.counter.logs()))
+    }
+
+    /// Writes these MiB. If a node reports the shortage meanwhile, it stops and returns the end.
+    pub(super) fn write_until_shortage(&mut self, mib: Range<u64>, node: usize) -> Option<u64> {
         let progress = self.attend_stalls();
-        for mib in from_mib..DATA_MIB {
+        for at in mib {
             let _ = progress.try_send(());
-            if self.write_mib(mib..mib + 1) > SLOW && self.report(node).contains(SHORTAGE) {
-                return mib + 1;
+            if self.write_mib(at..at + 1) > SLOW && self.report(node).contains(SHORTAGE) {
+                return Some(at + 1);
             }
         }
-        panic!("the disks have not filled\n{}", self.counter.logs());
+        None
     }
 
     /// Runs a command in the guest, as the status advises, whenever the returned sender is silent for long.

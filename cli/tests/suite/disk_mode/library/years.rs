@@ -20,6 +20,8 @@ use crate::layouts::in_namespaces;
 use crate::seeds::number;
 
 const FREE_MIB: u64 = 420;
+/// The stored size of the guest's memory, and half of the reserve.
+const MEMORY_MIB: u64 = 96;
 const TROUBLES_PER_SEED: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(40);
 
@@ -103,7 +105,7 @@ impl Household {
         if self.last_chore == Some(Chore::ChangeKey) && !self.library.are_pcs_safe_within(PATIENCE) {
             println!("freeing space for a key change");
             for disk in self.library.pcs().into_iter().map(|node| &self.library.disks[node]) {
-                leave_free(disk, free_mib(disk) + 24);
+                leave_free(disk, free_mib(disk) + MEMORY_MIB);
             }
         }
         self.library.wait_until_pcs_are_safe();
@@ -159,32 +161,40 @@ impl Household {
                 }
                 self.recover_from_full_disks();
             }
-            Trouble::Burst => {
-                // A large burst takes much longer. A small one may still fit into the reserves.
-                let (burst_mib, room_mib) = if self.has_large_bursts { (280, FREE_MIB) } else { (110, 200) };
-                self.library.run(&["service", "set", SERVICE, "--durability=async", "--interval=10m"]);
-                // A handover would not pause this test's writes, as it does those of a guest.
-                self.library
-                    .pcs()
-                    .into_iter()
-                    .for_each(|node| leave_free(&self.library.disks[node], room_mib + 20));
-                leave_free(&self.library.disks[primary], room_mib);
-                self.end_mib = self.end_mib.max(burst_mib);
-                self.library.write_mib(0..self.end_mib);
-                // A pin needs a snapshot with all of the burst.
-                self.library.run(&["pin", &format!("{SERVICE}@latest"), "--name", "burst"]);
-                self.library.run(&["unpin", "burst"]);
-                self.library.run(&["service", "set", SERVICE, "--durability=disk", "--interval=5s"]);
-                self.library.wait_until_pcs_are_safe();
-                self.library.compare(blocks(0..self.end_mib), &(0..0));
-                self.delete_all();
-            }
+            Trouble::Burst => self.burst(primary),
         }
         if self.library.counter.nodes[standby].is_none() {
             self.library.restart(standby);
         }
         self.library.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], FREE_MIB));
         trouble == Trouble::RotWithoutCopy && self.has_witness
+    }
+
+    fn burst(&mut self, primary: usize) {
+        // A large burst takes much longer. A small one may still fit into the reserves.
+        let (burst_mib, room_mib) = if self.has_large_bursts { (280, FREE_MIB) } else { (110, 200) };
+        self.library.run(&["service", "set", SERVICE, "--durability=async", "--interval=10m"]);
+        // A handover would not pause this test's writes, as it does those of a guest.
+        self.library.pcs().into_iter().for_each(|node| leave_free(&self.library.disks[node], room_mib + 20));
+        leave_free(&self.library.disks[primary], room_mib);
+        self.end_mib = self.end_mib.max(burst_mib);
+        if self.last_chore != Some(Chore::ChangeKey) {
+            self.library.write_mib(0..self.end_mib);
+        } else if let Some(end_mib) = self.library.write_until_shortage(0..self.end_mib, primary) {
+            // Until a key change is complete, the data are stored under both keys, so the burst may not fit.
+            println!("the burst does not fit beside a key change");
+            self.library.compare(blocks(0..end_mib), &(0..0));
+            self.recover_from_full_disks();
+        }
+        // A pin needs a snapshot with all of the burst.
+        self.library.run(&["pin", &format!("{SERVICE}@latest"), "--name", "burst"]);
+        self.library.run(&["unpin", "burst"]);
+        self.library.run(&["service", "set", SERVICE, "--durability=disk", "--interval=5s"]);
+        self.library.wait_until_pcs_are_safe();
+        self.library.compare(blocks(0..self.end_mib), &(0..0));
+        if self.end_mib > 0 {
+            self.delete_all();
+        }
     }
 
     /// Damages a pack of the primary, which notices that and goes on writing.
@@ -306,6 +316,8 @@ fn live(seed: u64) {
         household.settle(false);
         println!("seed {seed}: {trouble:?} and {chore:?} took {:.0?}", began.elapsed());
     }
+    // The contents of trimmed blocks are undefined after a failover, so the comparison ends with a written MiB.
+    household.library.write_mib(household.end_mib..household.end_mib + 1);
     household.library.fail_over();
     household.library.compare(blocks(0..household.end_mib + 1), &(0..0));
 }
