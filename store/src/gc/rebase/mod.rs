@@ -301,8 +301,10 @@ impl PreparedRebase {
         let chunks = chunks.min(self.copied_bytes_max() / CHUNK_BYTES as u64);
         // While a key change is paused, the base keeps the old packs anyway.
         let key = if reencryption == Reencryption::Paused { None } else { Some(key) };
-        let replica_bytes = self.options.replica_free_bytes.unwrap_or(u64::MAX);
-        let fetchable_bytes = replica_bytes.saturating_sub(reserve_bytes(state));
+        // The reserve depends on all pages of the pack lists, which a store without replicas has not read.
+        let replica_bytes = self.options.replica_free_bytes;
+        let fetchable_bytes =
+            replica_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(reserve_bytes(state)));
         let room_bytes = reencryption.room_for_older(self.catalog.free_bytes().min(fetchable_bytes));
         let rekeyed_chunks = Some(room_bytes / CHUNK_BYTES as u64);
         self.sparing.generations = staying(state, (promoted, key), &older, chunks, rekeyed_chunks);
