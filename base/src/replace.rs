@@ -85,7 +85,7 @@ mod tests {
     fn a_failed_write_leaves_only_the_old_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
-        fs::write(directory.path().join("state.new"), "left by a crash").unwrap();
+        replace_file(&directory.path().join("state.new"), b"left by a crash").unwrap();
         replace_file(&path, b"old").unwrap();
         let failing = b"new".chain(File::open(directory.path()).unwrap());
         replace_shared_file(&path, failing, Access { mode: 0o644, owner: None }).unwrap_err();

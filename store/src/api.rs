@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use sustain_proto::{
@@ -11,7 +11,7 @@ use sustain_proto::{
     PackPage, PackRef, PinName, ServiceName, Sheet, SnapshotId, StoreFormat,
 };
 
-use crate::error::{Fault, OpenError, ReadError};
+use crate::error::{ErrorKind, Fault, OpenError, ReadError};
 use crate::format::secret::{Secret, Secrets};
 use crate::format::service_key::ServiceKey;
 use crate::fragments::Fragments;
@@ -571,20 +571,35 @@ impl Store {
     }
 
     /// Applies [`retire_superseded`](Self::retire_superseded) to a service's newest base, if a rebase has made it.
+    /// Waits up to `patience` for a push or a rebase in progress.
     ///
     /// # Errors
-    /// If a push or a rebase is in progress, or the disk fails.
-    pub fn retire_older_generations(&self, service: &ServiceName) -> Result<RetireReport, RebaseError> {
-        let bases: Vec<_> =
-            self.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
-        let newest = bases.iter().rfind(|info| !info.came_from.is_empty()).filter(|_| bases.len() > 1);
-        let Some(base) = newest.map(|info| info.id) else { return Ok(RetireReport::default()) };
-        let report = self.retire_superseded(base)?;
-        let (dropped, kept, bytes) = (report.dropped.len(), report.kept.len(), report.bytes_freed);
-        if dropped + kept > 0 {
-            tracing::info!(%service, base = %base.short(), dropped, kept, bytes, "pruned an older generation");
+    /// If that is still in progress, or the disk fails.
+    pub fn retire_older_generations(
+        &self,
+        service: &ServiceName,
+        patience: Duration,
+    ) -> Result<RetireReport, RebaseError> {
+        let began = Instant::now();
+        loop {
+            let bases: Vec<_> =
+                self.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
+            let newest = bases.iter().rfind(|info| !info.came_from.is_empty()).filter(|_| bases.len() > 1);
+            let Some(base) = newest.map(|info| info.id) else { return Ok(RetireReport::default()) };
+            match self.retire_superseded(base) {
+                Err(error) if error.kind() == ErrorKind::Busy && began.elapsed() < patience => {
+                    std::thread::sleep(limits::BUSY_PAUSE);
+                }
+                Ok(report) if !(report.dropped.is_empty() && report.kept.is_empty()) => {
+                    let dropped = report.dropped.len();
+                    let kept = report.kept.len();
+                    let bytes = report.bytes_freed;
+                    tracing::info!(%service, base = %base.short(), dropped, kept, bytes, "pruned an older generation");
+                    return Ok(report);
+                }
+                outcome => return outcome,
+            }
         }
-        Ok(report)
     }
 
     /// Prunes snapshots of a service that other nodes hold, along with the packs that only they list. Keeps pinned

@@ -421,3 +421,6 @@ pub const CODED_TOGETHER: usize = 4;
 
 /// Bytes of a block device that a restore zeroes between two checks for cancellation: 0.1 s on a slow disk.
 pub(crate) const ZEROING_STEP_BYTES: usize = 8 << 20;
+
+/// The pause between two attempts to prune a generation while a push or a rebase holds it.
+pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(50);

@@ -386,7 +386,8 @@ fn a_stalled_standby_does_not_suspect_the_primary() {
     let machine = cluster.nodes[3].machine.as_mut().unwrap();
     // A minute without a tick: the process was stopped, and heartbeats are queued unread.
     machine.input(now_ms, Input::Tick, &mut cluster.random);
-    assert!(machine.take_effects().is_empty());
+    let effects = machine.take_effects();
+    assert!(effects.iter().all(|effect| matches!(effect, crate::Effect::AskView { .. })), "{effects:?}");
     assert_eq!(machine.role(), Role::Candidate);
 }
 

@@ -20,6 +20,7 @@ use super::sim::merges::Content;
 const REBASE_AFTER: u32 = 6;
 /// The number of losses that its newest durable snapshot survives.
 const LEVEL: u32 = 1;
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A region, in memory.
 struct Bytes<'a>(&'a [u8]);
@@ -151,7 +152,7 @@ impl Stores {
             receiver.finish().unwrap();
         }
         to.import(&manifests).unwrap();
-        to.retire_older_generations(&service()).unwrap();
+        to.retire_older_generations(&service(), PATIENCE).unwrap();
         true
     }
 
@@ -170,7 +171,7 @@ impl Stores {
         for info in self.infos(node).into_iter().filter(is_durable) {
             self.of(node).mark_durable(info.id, LEVEL).unwrap();
         }
-        self.of(node).retire_older_generations(&service()).unwrap();
+        self.of(node).retire_older_generations(&service(), PATIENCE).unwrap();
     }
 
     /// Rebases onto the newest durable snapshot of a term, if that is due. Returns the old and new ID of each

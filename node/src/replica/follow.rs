@@ -1,10 +1,8 @@
 //! The replica's half of a rebase: follows the primary to its new generation.
 
-use std::time::Instant;
-
 use sustain_base::error_chain;
 use sustain_proto::ServiceName;
-use sustain_store::{ErrorKind, Store};
+use sustain_store::Store;
 
 use crate::limits;
 
@@ -12,19 +10,12 @@ use crate::limits;
 /// changed. Call it when a snapshot arrives, becomes durable or is no longer listed by peers, since pruning may wait
 /// for any of these. Blocks for a while if the store is busy.
 pub(crate) fn follow_rebase(store: &Store, service: &ServiceName) -> bool {
-    let began = Instant::now();
-    loop {
-        match store.retire_older_generations(service) {
-            Ok(report) => return !(report.dropped.is_empty() && report.kept.is_empty()),
-            // The operation that holds the store may predate the latest change, and no other trigger may come for a
-            // long time.
-            Err(error) if error.kind() == ErrorKind::Busy && began.elapsed() < limits::BUSY_PATIENCE => {
-                std::thread::sleep(limits::BUSY_PAUSE);
-            }
-            Err(error) => {
-                tracing::warn!(%service, error = error_chain(&error), "cannot prune an older generation now");
-                return false;
-            }
+    // The operation that holds the store may predate the latest change, and no other trigger may come for a long time.
+    match store.retire_older_generations(service, limits::BUSY_PATIENCE) {
+        Ok(report) => !(report.dropped.is_empty() && report.kept.is_empty()),
+        Err(error) => {
+            tracing::warn!(%service, error = error_chain(&error), "cannot prune an older generation now");
+            false
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The timers that smoltcp 0.12 lacks. It never probes a closed window, and in some states any acknowledgment cancels
-//! its retransmission.
+//! Gives smoltcp the retransmissions of Linux. It resends one segment per timeout, and waits far longer for that.
 
 use smoltcp::socket::tcp::{Socket, State};
 use smoltcp::wire::{TcpControl, TcpRepr, TcpSeqNumber};
@@ -7,7 +6,8 @@ use smoltcp::wire::{TcpControl, TcpRepr, TcpSeqNumber};
 use crate::address::Ends;
 use crate::rig::{bare, from_guest, to_guest};
 
-const STALL_MS: u64 = 600;
+/// The least timeout of Linux.
+const STALL_MS: u64 = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
