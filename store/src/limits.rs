@@ -423,4 +423,4 @@ pub const CODED_TOGETHER: usize = 4;
 pub(crate) const ZEROING_STEP_BYTES: usize = 8 << 20;
 
 /// The pause between two attempts to prune a generation while a push or a rebase holds it.
-pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const BUSY_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
