@@ -12,7 +12,7 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOr
 use sustain_store::Store;
 use tokio::sync::oneshot;
 
-use super::output::Ports;
+use super::commit::Ports;
 use super::status::{DrillOutcome, Fate, Loss, ServiceStatus};
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::command::{
     Answer, Command, Downloaded, LossRequest, MergeCommand, PinCommand, RunningBranch, STOPPING,
 };
-use super::output::{NewestSnapshot, Target};
+use super::commit::{NewestSnapshot, Target};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
 use super::status::{DrillOutcome, Fate, Loss, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};

@@ -7,18 +7,17 @@
 //!               ▲─────────────────────────────────reports──────┘
 //! ```
 //!
-//! The layers, lowest first: `status` (public reports), `types`, `output` (output commit), `proxy`, `vm`, `command`
+//! The layers, lowest first: `status` (public reports), `types`, `commit` (the commit path), `proxy`, `vm`, `command`
 //! (the driver's inbox), `handle`, `access` (console and programs in the guest), `control` (operators' requests),
 //! `jobs` and `driver`.
 
 pub(crate) mod access;
 mod command;
+mod commit;
 mod control;
-mod disk;
 mod driver;
 mod handle;
 mod jobs;
-mod output;
 mod proxy;
 mod status;
 mod types;

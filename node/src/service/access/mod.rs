@@ -16,8 +16,8 @@ use tokio::io::AsyncReadExt;
 use self::console::ConsoleReaders;
 use self::programs::{Mode, Programs};
 use self::protocol::{AccessReply, AccessRequest};
+use super::commit::{OutputGate, Target};
 use super::handle::ServiceHandle;
-use super::output::{OutputGate, Target};
 use crate::exit;
 use crate::failure::Failure;
 

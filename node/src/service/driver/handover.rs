@@ -10,8 +10,8 @@ use tokio_util::task::TaskTracker;
 use super::Driver;
 use crate::events::Happening;
 use crate::service::command::Answer;
+use crate::service::commit::Target;
 use crate::service::jobs::peers;
-use crate::service::output::Target;
 use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, sync_briefly};
 

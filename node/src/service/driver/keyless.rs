@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use super::routing::update;
 use crate::limits::{CLIENT_CONNECT, PUBLIC_ENTRY_INTERVAL};
 use crate::replica::observers::Observers;
+use crate::service::commit::{Target, Upstream};
 use crate::service::handle::Endpoints;
-use crate::service::output::{Target, Upstream};
 use crate::service::proxy::WaitingClients;
 
 /// Sends the service's clients to the primary that this node hears. Runs until it is dropped.

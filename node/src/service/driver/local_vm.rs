@@ -7,7 +7,7 @@ use sustain_failover::pacing::Stretch;
 use sustain_proto::wire::Hardware;
 use sustain_vmdriver::{KernelState, MachineSpec};
 
-use crate::service::output::Ports;
+use crate::service::commit::Ports;
 use crate::service::types::{Life, VmSettings, hardware_of};
 use crate::service::vm::{Remainder, VmCommand, VmThread};
 

@@ -5,8 +5,8 @@ use sustain_proto::wire::{Hardware, Lifecycle, PowerState, SharedPin};
 
 use super::Driver;
 use crate::events::{Happening, NoticeKind};
+use crate::service::commit::Target;
 use crate::service::jobs::shared_pins::proof;
-use crate::service::output::Target;
 use crate::service::types::Symptom;
 use crate::service::vm::{Start, Started};
 

@@ -8,7 +8,7 @@ use sustain_failover::Machine;
 use sustain_proto::{NodeId, Term};
 use tokio::sync::watch;
 
-use crate::service::output::{NewestSnapshot, Ports, Target, Upstream};
+use crate::service::commit::{NewestSnapshot, Ports, Target, Upstream};
 use crate::service::proxy::{Copies, WaitingClients};
 
 pub(super) struct Routing {

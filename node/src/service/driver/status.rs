@@ -9,7 +9,7 @@ use sustain_proto::{Held, SnapshotId};
 use super::Driver;
 use crate::limits;
 use crate::service::command::RunningBranch;
-use crate::service::output::is_gate_disabled;
+use crate::service::commit::is_gate_disabled;
 use crate::service::status::{Fate, ServiceStatus};
 use crate::service::types::{Flag, Symptom};
 

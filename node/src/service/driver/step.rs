@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::events::Happening;
 use crate::service::command::Command;
+use crate::service::commit::Ports;
 use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;
-use crate::service::output::Ports;
 use crate::service::types::Symptom;
 use crate::service::vm::VmCommand;
 

@@ -6,7 +6,7 @@ use super::Context;
 use super::host::Host;
 use crate::config::ServiceType;
 use crate::limits;
-use crate::service::output::Target;
+use crate::service::commit::Target;
 use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, VmThread};
 

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::Context;
 use crate::config::compose::STATUS_PORT;
 use crate::service::command::Command;
-use crate::service::output::Target;
+use crate::service::commit::Target;
 use crate::service::proxy::direct::connect_with_priority;
 use crate::service::types::Symptom;
 use crate::service::types::application::{Docker, absent_shares, is_nearly_full};

@@ -19,7 +19,7 @@ use crate::events::{EventLog, Happening};
 use crate::names::Names;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::command::Command;
-use crate::service::output::SharedLog;
+use crate::service::commit::SharedLog;
 use crate::service::types::sites::Sites;
 use crate::service::types::{Notes, Symptom, Symptoms, UnreadableLog};
 

@@ -18,7 +18,7 @@ use super::state_file::StateFile;
 use crate::config::ServiceType;
 use crate::limits;
 use crate::service::command::{Command, CopyUpdate};
-use crate::service::output::{Ports, Target};
+use crate::service::commit::{Ports, Target};
 use crate::service::proxy::Copies;
 use crate::service::types::{COPY_DIRECTORY, Symptom, VmSettings};
 use crate::service::vm::{CancelOnDrop, auxiliary};

@@ -22,7 +22,7 @@ use crate::config::ResolvedService;
 use crate::limits;
 use crate::replica::log::LogReplicas;
 use crate::service::command::{Answer, Command, Downloaded};
-use crate::service::output::Ports;
+use crate::service::commit::Ports;
 use crate::service::status::{DrillOutcome, DrillReport};
 use crate::service::types::{DRILL_DIRECTORY, Symptom, VmSettings};
 use crate::service::vm::{CancelOnDrop, Start, auxiliary};

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::NodeConfig;
 use crate::events::{EventLog, Happening};
 use crate::limits;
-use crate::service::output::Target;
+use crate::service::commit::Target;
 
 /// Where the service runs, as a node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

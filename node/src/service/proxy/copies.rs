@@ -10,7 +10,7 @@ use sustain_failover::Role;
 use sustain_proto::NodeId;
 
 use crate::limits;
-use crate::service::output::{Ports, Target, Upstream};
+use crate::service::commit::{Ports, Target, Upstream};
 
 /// The copies of a service that this node knows of.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::udp_socket::DatagramSocket;
 use crate::limits::{CLIENT_HOLD, CLIENT_RETRY, TUNNEL_BATCH_BYTES};
-use crate::service::output::Upstream;
+use crate::service::commit::Upstream;
 
 /// How clients reach a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

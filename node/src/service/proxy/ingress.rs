@@ -27,7 +27,7 @@ use super::opening::{Opening, Refusal};
 use super::socket::{self, ClientSocket};
 use super::{Copies, NO_PRIMARY, SharedEntry, SharedPort, Stream, WaitingClients, changed, released};
 use crate::limits;
-use crate::service::output::{NewestSnapshot, Target};
+use crate::service::commit::{NewestSnapshot, Target};
 
 /// A port on which this node accepts a service's clients.
 pub(crate) struct ClientPort {

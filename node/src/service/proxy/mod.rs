@@ -35,7 +35,7 @@ pub(crate) use self::tunnel::serve_tunnel;
 pub(crate) use self::udp_socket::DatagramSocket;
 pub(crate) use self::uplink::Uplink;
 pub(super) use self::waiting::WaitingClients;
-use super::output::Target;
+use super::commit::Target;
 
 const NO_PRIMARY: &str = "there is no primary";
 

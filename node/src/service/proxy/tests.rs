@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use super::Stream;
 use super::ingress::{Connector, serve_client};
 use crate::limits;
-use crate::service::output::{NewestSnapshot, Target, Upstream};
+use crate::service::commit::{NewestSnapshot, Target, Upstream};
 
 /// Servers in the order in which they are connected to. None stands for one that refuses.
 struct Servers {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{NO_PRIMARY, Stream, changed, released};
 use crate::limits::{CLIENT_HOLD, TUNNEL_BATCH_BYTES};
-use crate::service::output::{OutputGate, Target};
+use crate::service::commit::{OutputGate, Target};
 
 /// The refusal after which an entry node forwards each connection by itself.
 pub(super) const NO_GATEWAY: &str = "the service has no gateway";

@@ -17,7 +17,7 @@ use super::entry::{SharedEntry, Way};
 use super::tunnel::{self, NO_GATEWAY};
 use super::{Stream, WaitingClients, changed};
 use crate::limits::{CLIENT_PATIENCE, CLIENT_RETRY, GATEWAY_RECHECK, TUNNEL_BATCH_BYTES};
-use crate::service::output::{Target, Upstream};
+use crate::service::commit::{Target, Upstream};
 
 pub(crate) struct Uplink {
     pub(crate) service: ServiceName,

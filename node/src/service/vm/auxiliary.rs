@@ -14,7 +14,7 @@ use super::boot::boot_if_cut;
 use super::messages::Start;
 use super::replay::Tail;
 use super::restore::Restorer;
-use crate::service::output::Epoch;
+use crate::service::commit::Epoch;
 use crate::service::types::VmSettings;
 
 /// A complete snapshot. A rebase that arrives does not prune it until the value is dropped, unless an earlier one had

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::backfill::Remainder;
 use super::rebase::Staging;
 use super::replay::Tail;
-use crate::service::output::Ports;
+use crate::service::commit::Ports;
 use crate::service::types::requests::{Freed, Seed};
 use crate::service::types::{Symptom, VmSettings};
 

@@ -15,7 +15,7 @@ use sustain_store::{RegionSource, RestoreTarget, Store};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, Unavailable};
 
 use crate::replica::logged::checkpoint_key;
-use crate::service::output::Epoch;
+use crate::service::commit::Epoch;
 
 /// The entries that follow the snapshot of a takeover.
 #[derive(Debug, Clone)]

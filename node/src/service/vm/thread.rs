@@ -32,7 +32,7 @@ use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{Evicting, NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::replica::repair::Repairer;
-use crate::service::output::{Ports, Signals};
+use crate::service::commit::{Ports, Signals};
 use crate::service::types::{
     COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY, Symptom, VmSettings, current_hardware,
 };

@@ -1,7 +1,5 @@
 //! Leads the checkpoint log of a synchronous service while this node is its primary (`docs/design/log.md`).
 
-mod election;
-mod link;
 mod report;
 mod salvage;
 mod voters;
@@ -17,14 +15,13 @@ use sustain_proto::{NodeId, Term, site_of};
 use sustain_vmdriver::OutputHold;
 use tokio::task::AbortHandle;
 
-use self::election::Network;
 use self::salvage::Salvage;
 use self::voters::VoterHealth;
 use super::Context;
 use crate::limits;
 use crate::replica::log::LogReplicas;
 use crate::service::command::Command;
-use crate::service::output::SharedLog;
+use crate::service::commit::{Network, SharedLog, link};
 use crate::service::status::{LogStatus, LogVoter};
 use crate::service::types::Symptom;
 use crate::service::vm::Tail;

@@ -20,7 +20,7 @@ use crate::config::ResolvedService;
 use crate::config::compose::STATUS_PORT;
 use crate::limits;
 use crate::service::command::{Command, ProbeFailure};
-use crate::service::output::{Ports, Target};
+use crate::service::commit::{Ports, Target};
 use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, VmThread};
 

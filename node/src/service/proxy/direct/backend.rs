@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::dial;
 use crate::limits;
-use crate::service::output::{Ports, Target};
+use crate::service::commit::{Ports, Target};
 use crate::service::proxy::socket::ServerSocket;
 use crate::service::proxy::{NO_PRIMARY, SharedEntry, Stream, changed, released};
 

@@ -27,7 +27,7 @@ pub(crate) use self::dial::connect_with_priority;
 pub(super) use self::replay::ReplayStream;
 use super::{Stream, changed};
 use crate::limits;
-use crate::service::output::Target;
+use crate::service::commit::Target;
 
 /// How a client's stream to one primary has ended.
 pub(super) enum Ending {

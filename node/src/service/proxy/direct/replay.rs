@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
 use crate::limits::CLIENT_REPEAT_BYTES_MAX;
-use crate::service::output::{NewestSnapshot, Upstream};
+use crate::service::commit::{NewestSnapshot, Upstream};
 
 /// A client that can be passed from one primary to the next until one answers.
 #[derive(Debug)]

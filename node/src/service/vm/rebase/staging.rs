@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
-use crate::service::output::SharedLog;
+use crate::service::commit::SharedLog;
 
 /// The time between two looks for damage to the staged files.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::Stager;
 use crate::limits;
 use crate::replica::scrub::ScrubWatch;
-use crate::service::output::Signals;
+use crate::service::commit::Signals;
 use crate::service::vm::messages::VmReport;
 use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
 

@@ -17,9 +17,9 @@ use sustain_proto::Capability;
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
+use crate::service::commit::Extent;
 use crate::service::vm::errand::{Errand, Script, start_sync};
 use crate::service::vm::messages::{Start, VmReport};
-use crate::service::vm::recorder::Extent;
 
 /// The unsent memory with which loading ends. Clients wait for it once.
 const FEW_BYTES: u64 = 4 << 20;
@@ -105,7 +105,7 @@ impl Running {
 
     fn cover_memory(&mut self) {
         self.coverage = Coverage::Memory;
-        self.end_streaming();
+        self.logging.recording.end_streaming(self.log());
         self.log().stop_cutting();
     }
 

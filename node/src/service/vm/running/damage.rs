@@ -18,9 +18,10 @@ use super::evicting::space_of;
 use super::{Phase, Running};
 use crate::limits;
 use crate::replica::scrub::pins_of_losses;
+use crate::service::commit::Failure;
 use crate::service::vm::errors::StillFetching;
 use crate::service::vm::healing::Healing;
-use crate::service::vm::recorder::{Failure, unless_busy};
+use crate::service::vm::push::unless_busy;
 use crate::service::vm::revert::Revert;
 
 /// The time between two looks for damage and for repairs.

@@ -11,8 +11,8 @@ use sustain_vmdriver::disk::BlockSource;
 
 use super::Running;
 use crate::replica::repair::Repairer;
+use crate::service::commit::Failure;
 use crate::service::vm::lazy::Backing;
-use crate::service::vm::recorder::Failure;
 
 /// The time between two looks at the free space. Evicted blocks are freed in the background meanwhile.
 const LOOK_INTERVAL_MS: u64 = 100;
@@ -87,7 +87,7 @@ impl Running {
             evicting.stored = backing.newest_disk(parent, base.unwrap_or(parent))?.map(|disk| (parent, disk));
         }
         let Some((_, stored)) = &evicting.stored else { return Ok(()) };
-        let changes = self.logging.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
+        let changes = self.logging.recording.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
         let disk = changes.regions.iter().find(|(name, _)| name.as_str() == REGION_DISK);
         let unsaved = disk.map_or_else(Vec::new, |(_, region)| region.ranges());
         let evicted_bytes = self.vm.evict_disk(stored.clone(), &unsaved, bytes)?;

@@ -18,21 +18,17 @@ use sustain_store::PushReport;
 use sustain_vmdriver::OutputHold;
 
 use super::coverage::Coverage;
+use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::replica::logged::checkpoint_key;
-use crate::service::disk::CutterThread;
-use crate::service::output::{Epoch, SharedLog};
+use crate::service::commit::{Checkpoint, Epoch, Extent, Failure, Recorder, Recording, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
-use crate::service::vm::recorder::{
-    BackgroundPush, Checkpoint, Contents, Extent, Failure, NoParent, Recorder,
-};
+use crate::service::vm::push::{BackgroundPush, Contents, NoParent};
 
 pub(super) struct Logging {
-    /// The thread that takes a checkpoint holds this lock until its entry is appended.
-    pub(super) recorder: Arc<Mutex<Option<Recorder>>>,
-    pub(super) cutter: Option<CutterThread>,
+    pub(super) recording: Recording,
     saving: Option<Saving>,
     pace: CheckpointPace,
     /// The last checkpoint has failed for a reason that does not pass by itself.
@@ -63,8 +59,7 @@ struct Saving {
 impl Logging {
     pub(super) fn new() -> Self {
         Self {
-            recorder: Arc::default(),
-            cutter: None,
+            recording: Recording::default(),
             saving: None,
             pace: CheckpointPace::default(),
             has_failed: false,
@@ -73,10 +68,6 @@ impl Logging {
             was_unattended: false,
             trimmed_bytes: 0,
         }
-    }
-
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Recorder) -> T) -> Option<T> {
-        self.recorder.lock().as_ref().map(read)
     }
 
     pub(super) const fn is_saving(&self) -> bool {
@@ -89,16 +80,24 @@ impl Logging {
     }
 }
 
-impl Drop for Logging {
-    fn drop(&mut self) {
-        // A flush may still hold the cutter, and must append nothing to the log of a later VM.
-        *self.recorder.lock() = None;
-    }
-}
-
 impl Running {
     pub(super) fn log(&self) -> &SharedLog {
         &self.settings.signals.log
+    }
+
+    /// Whether the next cut may be taken from the stream.
+    pub(super) fn is_streaming(&self) -> bool {
+        self.log().disk.cutter().is_some()
+    }
+
+    /// Leaves the cuts to the cutter while the guest serves and changes only its disk.
+    fn choose_cutter(&mut self) {
+        let is_serving = matches!(self.coverage, Coverage::Disk)
+            && self.phase == Phase::Serving
+            && self.activity == Activity::On
+            && !matches!(self.boot_hold, BootHold::Until(_));
+        let may_stream = is_serving && self.takes_checkpoints();
+        self.logging.recording.choose_cutter(&self.settings.signals.log, may_stream);
     }
 
     /// The VM was restored from its parent and a replayed tail, with which the log of `epoch` ends. Without that, the
@@ -106,7 +105,7 @@ impl Running {
     pub(crate) fn continues_log(&mut self, overlay: Overlay, epoch: Option<Epoch>) {
         let manifest = self.parent.and_then(|parent| self.settings.store.manifest(parent).ok());
         let key = manifest.and_then(|(manifest, _)| checkpoint_key(&self.settings.store, manifest.key));
-        *self.logging.recorder.lock() = Some(Recorder::new(overlay, epoch.zip(key)));
+        *self.logging.recording.lock() = Some(Recorder::new(overlay, epoch.zip(key)));
         // A replica whose log has diverged can rejoin only at a snapshot of this term.
         self.hasten(limits::TERM_SNAPSHOT_WAIT);
         self.logging.catches_up_until_ms = self.clock.now_ms() + limits::TERM_SNAPSHOT_WAIT_MAX_MS;
@@ -136,7 +135,7 @@ impl Running {
 
     /// Whether the log ends in the state of the last checkpoint, so that it can take the next.
     fn is_logged(&self) -> bool {
-        let logged = self.logging.read(|recorder| Some(recorder.log.as_ref()?.0)).flatten();
+        let logged = self.logging.recording.read(|recorder| Some(recorder.log.as_ref()?.0)).flatten();
         logged.zip(self.log().epoch(self.term)).is_some_and(|(own, (epoch, _))| own == epoch)
     }
 
@@ -147,8 +146,8 @@ impl Running {
 
     /// Makes the next snapshot one that is read from the VM.
     pub(super) fn stop_logging(&mut self) {
-        self.end_streaming();
-        self.logging.recorder.lock().iter_mut().for_each(|recorder| recorder.log = None);
+        self.logging.recording.end_streaming(self.log());
+        self.logging.recording.lock().iter_mut().for_each(|recorder| recorder.log = None);
     }
 
     /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
@@ -171,7 +170,7 @@ impl Running {
             recorder.follow(&*self.vm, extent);
             recorder
         });
-        *self.logging.recorder.lock() = recorder;
+        *self.logging.recording.lock() = recorder;
     }
 
     /// Continues the log under the key of the parent, if a rebase has changed that. The old key may be removed, so a
@@ -179,7 +178,7 @@ impl Running {
     pub(super) fn check_log_key(&mut self) {
         let store = &self.settings.store;
         let Some((manifest, _)) = self.parent.and_then(|parent| store.manifest(parent).ok()) else { return };
-        let Some(recorder) = &mut *self.logging.recorder.lock() else { return };
+        let Some(recorder) = &mut *self.logging.recording.lock() else { return };
         let Some((epoch, used)) = &recorder.log else { return };
         if used.id() != manifest.key {
             recorder.log = checkpoint_key(store, manifest.key).map(|key| (*epoch, key));
@@ -280,7 +279,7 @@ impl Running {
                     recorder.overlay.is_large()
                 }
         };
-        self.logging.read(is_large) == Some(true)
+        self.logging.recording.read(is_large) == Some(true)
     }
 
     /// Requests a checkpoint after which the guest stays paused, and returns its ticket.
@@ -302,7 +301,7 @@ impl Running {
         self.brake_for_checkpoint();
         let extent = self.next_extent();
         let begun = self.logging.created.elapsed();
-        let mut locked = self.logging.recorder.lock();
+        let mut locked = self.logging.recording.lock();
         let Some(recorder) = &mut *locked else { return };
         let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, extent).err();
         // The cache is full of what clients have changed. Background work refills as much of it as it needs.
@@ -383,7 +382,7 @@ impl Running {
         self.publish_next(snapshot.seq.saturating_add(1));
         self.brake_for_checkpoint();
         let extent = self.next_extent();
-        let mut locked = self.logging.recorder.lock();
+        let mut locked = self.logging.recording.lock();
         let Some(recorder) = &mut *locked else { return Ok(false) };
         let checkpoint = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), extent)?;
         let Some(Checkpoint { timings, disk }) = checkpoint else { return Ok(false) };
@@ -423,7 +422,7 @@ impl Running {
             pushed = Err(StillFetching { seq: self.seq }.into());
         }
         let outcome = pushed.map(|(push, changes)| {
-            if let Some(recorder) = &mut *self.logging.recorder.lock() {
+            if let Some(recorder) = &mut *self.logging.recording.lock() {
                 recorder.overlay.saved(changes);
                 if matches!(self.coverage, Coverage::Disk) {
                     recorder.overlay.shrink_cache(limits::DISK_CACHED_CHUNKS_MAX);

@@ -9,7 +9,6 @@ mod leaving;
 mod logging;
 mod read_back;
 mod space;
-mod streaming;
 mod throttling;
 
 use std::error::Error;
@@ -47,13 +46,13 @@ use super::generation::{Generation, deltas_of};
 use super::ingest::Ingest;
 use super::lazy::Backing;
 use super::messages::{SnapshotReport, Start, VmReport};
+use super::push::begin_push;
 use super::rebase::{BackgroundRebase, Occasion, Stager, Staging};
-use super::recorder::{Failure, begin_push};
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
 use crate::replica::scrub::ScrubWatch;
-use crate::service::output::{Signals, TrialHold};
+use crate::service::commit::{Failure, Signals, TrialHold};
 use crate::service::types::{Symptom, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
@@ -674,8 +673,11 @@ impl Running {
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let unsaved =
-            if push.continues() { self.logging.read(|recorder| recorder.overlay.changes()) } else { None };
+        let unsaved = if push.continues() {
+            self.logging.recording.read(|recorder| recorder.overlay.changes())
+        } else {
+            None
+        };
         let unsaved = unsaved.unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use sustain_proto::{PackId, PackRef, SnapshotId};
 
 use super::{Running, known_snapshots};
-use crate::service::vm::recorder::Failure;
+use crate::service::commit::Failure;
 
 /// The most that one call reads, because no snapshot is taken meanwhile.
 const READ_BYTES_MAX: u64 = 64 << 20;

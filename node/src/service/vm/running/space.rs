@@ -10,7 +10,7 @@ use super::leaving::Leaving;
 use super::{Phase, Running};
 use crate::clock::millis;
 use crate::limits::SHUTDOWN_TIMEOUT;
-use crate::service::output::SharedLog;
+use crate::service::commit::SharedLog;
 
 /// The time between two looks at the free space: while the guest writes or is limited, and otherwise.
 const BUSY_LOOK_MS: u64 = 50;

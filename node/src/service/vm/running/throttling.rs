@@ -11,7 +11,7 @@ use sustain_vmdriver::{OutputHold, REGION_RAM};
 use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits::COPIED_BYTES_MAX;
-use crate::service::vm::recorder::Recorder;
+use crate::service::commit::Recorder;
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
 /// boot are on a majority of the voters, and a guest that ran meanwhile would give up on its first downloads. Its
@@ -89,7 +89,7 @@ impl Running {
     /// Whether further changes would not fit into memory before the snapshot that is being written is stored.
     fn awaits_saving(&self) -> bool {
         let is_large = |recorder: &Recorder| recorder.overlay.unsaved_chunks() >= UNSAVED_CHUNKS_MAX * 3 / 4;
-        self.logging.is_saving() && self.logging.read(is_large) == Some(true)
+        self.logging.is_saving() && self.logging.recording.read(is_large) == Some(true)
     }
 
     /// What awaits replication in disk mode. None unless delaying the guest's writes would help its clients.
@@ -100,7 +100,7 @@ impl Running {
         }
         let awaits_saving = self.awaits_saving();
         // A cut that is being encoded would be missing from both the backlog and the writes.
-        let recorder = self.logging.recorder.lock();
+        let recorder = self.logging.recording.lock();
         Some(WriteLoad {
             backlog: self.log().backlog()?,
             writes: self.log().disk.writes(),
@@ -117,7 +117,7 @@ impl Running {
         self.coverage.has_cuts()
             && self.phase == Phase::Serving
             && !self.is_failing
-            && self.logging.read(|recorder| recorder.log.is_none()) == Some(true)
+            && self.logging.recording.read(|recorder| recorder.log.is_none()) == Some(true)
             && self.log().backlog().is_some()
     }
 
@@ -143,7 +143,10 @@ impl Running {
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
     fn sample_memory(&mut self, sampling: Sampling) -> Option<Sample> {
         let sample = self.vm.brakes()?.sample(sampling == Sampling::Scan)?;
-        let bytes = self.logging.read(|recorder| recorder.overlay.encoded_bytes(REGION_RAM, sample.pages))?;
+        let bytes = self
+            .logging
+            .recording
+            .read(|recorder| recorder.overlay.encoded_bytes(REGION_RAM, sample.pages))?;
         Some(Sample { encoded_bytes: bytes as u64 * sample.weight, chunks: sample.chunks })
     }
 

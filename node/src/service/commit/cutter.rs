@@ -6,12 +6,8 @@ use std::thread::{self, JoinHandle};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Whether a thread waits for a checkpoint that another one is taking.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
-    Waits,
-    GivesUp,
-}
+use super::recorder::Recorder;
+use super::shared_log::SharedLog;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -20,20 +16,18 @@ enum State {
     Stopped,
 }
 
-/// Takes the cut that is due, if there is one. It returns false if it has given up.
-type Cut = Box<dyn Fn(Patience) -> bool + Send + Sync>;
-
 pub(crate) struct Cutter {
-    cut: Cut,
+    recorder: Arc<Mutex<Option<Recorder>>>,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Cutter {
     /// Takes the cut that is due on this thread, unless another thread is taking a checkpoint.
-    pub(crate) fn cut_now(&self) {
-        if !(self.cut)(Patience::GivesUp) {
-            self.wake();
+    pub(crate) fn cut_now(&self, log: &SharedLog) {
+        let Some(mut locked) = self.recorder.try_lock() else { return self.wake() };
+        if let Some(recorder) = &mut *locked {
+            recorder.cut_stream(log);
         }
     }
 
@@ -47,7 +41,7 @@ impl Cutter {
         }
     }
 
-    fn run(&self) {
+    fn run(&self, log: &SharedLog) {
         loop {
             let mut state = self.state.lock();
             self.changed.wait_while(&mut state, |state| *state == State::Idle);
@@ -56,7 +50,9 @@ impl Cutter {
             }
             *state = State::Idle;
             drop(state);
-            (self.cut)(Patience::Waits);
+            if let Some(recorder) = &mut *self.recorder.lock() {
+                recorder.cut_stream(log);
+            }
         }
     }
 }
@@ -68,10 +64,10 @@ pub(crate) struct CutterThread {
 }
 
 impl CutterThread {
-    pub(crate) fn start(cut: Cut) -> io::Result<Self> {
-        let cutter = Arc::new(Cutter { cut, state: Mutex::new(State::Idle), changed: Condvar::new() });
+    pub(crate) fn start(recorder: Arc<Mutex<Option<Recorder>>>, log: Arc<SharedLog>) -> io::Result<Self> {
+        let cutter = Arc::new(Cutter { recorder, state: Mutex::new(State::Idle), changed: Condvar::new() });
         let shared = cutter.clone();
-        let thread = thread::Builder::new().name("cutter".to_owned()).spawn(move || shared.run())?;
+        let thread = thread::Builder::new().name("cutter".to_owned()).spawn(move || shared.run(&log))?;
         Ok(Self { cutter, thread: Some(thread) })
     }
 }

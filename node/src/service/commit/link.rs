@@ -11,13 +11,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::election::Network;
+use super::shared_log::{Link, SharedLog};
 use crate::clock::millis;
 use crate::limits::LOG_RETRY;
 use crate::replica::log::read_message;
-use crate::service::output::{Link, SharedLog};
 
 /// Runs until it is aborted.
-pub(super) async fn run(network: Network, log: Arc<SharedLog>, link: Link) {
+pub(crate) async fn run(network: Network, log: Arc<SharedLog>, link: Link) {
     loop {
         let Err(why) = match network.connect(link.0).await {
             Ok(Some(stream)) => remote(&log, link, &network, stream).await,

@@ -20,11 +20,11 @@ use sustain_proto::{DiskChange, Held, NodeId, PackId, Term};
 use sustain_vmdriver::{Gateway, OutputHold, Passage, is_test_switch_on};
 use tokio::sync::watch;
 
+use super::hold::DiskHold;
 use super::waits::Waits;
 use crate::clock::since_ms;
 use crate::config::DurabilityMode;
 use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES, WRITE_GRANT_BYTES_MIN};
-use crate::service::disk::DiskHold;
 
 /// The measurements of which the status shows the median.
 const SAMPLES_KEPT: usize = 256;
@@ -251,7 +251,7 @@ impl OutputHold for SharedLog {
         let ticket = self.begun.load(SeqCst) + 1;
         self.requested.fetch_max(ticket, SeqCst);
         match self.disk.cutter() {
-            Some(cutter) => cutter.cut_now(),
+            Some(cutter) => cutter.cut_now(self),
             None => self.wake_vm(),
         }
         self.disk.complete_flush(ticket);

@@ -1,4 +1,4 @@
-//! Takes a VM's checkpoints, and writes snapshots from them in the background.
+//! Takes a VM's checkpoints, and appends them to the log.
 //!
 //! The VM tracks its changes since the last checkpoint. Those between the last snapshot and that checkpoint are in
 //! the overlay, so every snapshot must include them. Writes from a disk's stream are the exception: the disk remembers
@@ -6,30 +6,26 @@
 
 use std::error::Error;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Leader, Overlay, Sealer};
+use sustain_log::{Capture, CaptureError, CheckpointKey, Overlay, Sealer};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{Held, PackRef, RegionName};
-use sustain_store::{Push, PushError, PushReport, PushRequest, RegionSource, Store};
+use sustain_proto::{Held, RegionName};
+use sustain_store::RegionSource;
 use sustain_vmdriver::{
     FrozenRegion, REGION_DISK, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm, WriteSource,
     Writes,
 };
 
-use super::ingest::ingest_unsaved;
+use super::shared_log::{Epoch, SharedLog};
 use crate::limits;
-use crate::service::output::{Epoch, SharedLog};
 
-pub(super) type Failure = Box<dyn Error + Send + Sync>;
+pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
 /// How much of a VM a checkpoint or a snapshot captures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(crate) enum Extent {
     /// The VM as it is. With `has_copies`, a checkpoint may have log format 2.
     Whole { has_copies: bool },
     /// See [`Vm::cut`].
@@ -37,7 +33,7 @@ pub(super) enum Extent {
 }
 
 impl Extent {
-    pub(super) fn capture(
+    pub(crate) fn capture(
         self,
         vm: &mut dyn Vm,
         scope: SnapshotScope,
@@ -50,27 +46,27 @@ impl Extent {
     }
 }
 
-pub(super) struct Recorder {
-    pub(super) overlay: Overlay,
+pub(crate) struct Recorder {
+    pub(crate) overlay: Overlay,
     /// The leader whose log ends in the overlay's state, and the key of its checkpoints. Without them the log can
     /// continue only at a snapshot.
-    pub(super) log: Option<(Epoch, CheckpointKey)>,
+    pub(crate) log: Option<(Epoch, CheckpointKey)>,
     /// The VM's changes since the last checkpoint, if that was a cut and they consist of its disk's writes.
-    pub(super) writes: Option<Arc<dyn WriteSource>>,
+    pub(crate) writes: Option<Arc<dyn WriteSource>>,
     /// Whether a cut may list zeroed ranges and seal chunks, which is log format 3.
-    pub(super) has_ranges: bool,
-    pub(super) sealer: Sealer,
+    pub(crate) has_ranges: bool,
+    pub(crate) sealer: Sealer,
     /// Whether the last large checkpoint had whole chunks for the most part.
-    pub(super) is_bulk: bool,
+    pub(crate) is_bulk: bool,
 }
 
 /// A frozen disk, whose changes a snapshot needs besides those in the overlay.
-pub(super) type FrozenDisk = (RegionName, Box<dyn FrozenRegion>);
+pub(crate) type FrozenDisk = (RegionName, Box<dyn FrozenRegion>);
 
 /// A checkpoint that has been appended to the log.
-pub(super) struct Checkpoint {
-    pub(super) timings: SnapshotTimings,
-    pub(super) disk: Option<FrozenDisk>,
+pub(crate) struct Checkpoint {
+    pub(crate) timings: SnapshotTimings,
+    pub(crate) disk: Option<FrozenDisk>,
 }
 
 /// A checkpoint that has begun.
@@ -128,7 +124,7 @@ impl SnapshotSink for Sink<'_> {
 }
 
 impl Recorder {
-    pub(super) fn new(overlay: Overlay, log: Option<(Epoch, CheckpointKey)>) -> Self {
+    pub(crate) fn new(overlay: Overlay, log: Option<(Epoch, CheckpointKey)>) -> Self {
         Self {
             overlay,
             log,
@@ -140,12 +136,12 @@ impl Recorder {
     }
 
     /// Records that the log has the state of the VM's last snapshot, which had this extent.
-    pub(super) fn follow(&mut self, vm: &dyn Vm, extent: Extent) {
+    pub(crate) fn follow(&mut self, vm: &dyn Vm, extent: Extent) {
         self.writes = if extent == (Extent::Cut { memory_bytes: None }) { vm.write_source() } else { None };
     }
 
     /// Takes a checkpoint and appends it to the log. Returns none if only a snapshot can commit the VM's changes.
-    pub(super) fn checkpoint(
+    pub(crate) fn checkpoint(
         &mut self,
         vm: &mut dyn Vm,
         log: &SharedLog,
@@ -184,7 +180,7 @@ impl Recorder {
 
     /// Appends a cut with the disk's writes so far, if one is due. If the stream cannot tell the VM's changes, or they
     /// do not fit, it leaves further checkpoints to the VM's thread.
-    pub(super) fn cut_stream(&mut self, log: &SharedLog) {
+    pub(crate) fn cut_stream(&mut self, log: &SharedLog) {
         let Some((ticket, renews_allowance)) = log.begin_streamed() else { return };
         let begun = Begun { at: Instant::now(), ticket, unsaved_chunks: Some(self.overlay.unsaved_chunks()) };
         if !self.capture_stream().is_some_and(|capture| self.append(capture, log, begun, None, 0.0)) {
@@ -243,116 +239,5 @@ impl Recorder {
         meter.pause_ms.add(pause_ms);
         meter.capture_ms.add(begun.at.elapsed().as_secs_f64() * 1e3);
         true
-    }
-}
-
-/// The parent of a snapshot is gone or damaged, so the snapshot must be read from the VM.
-#[derive(Debug, thiserror::Error)]
-#[error("the previous snapshot cannot be continued")]
-pub(super) struct NoParent;
-
-/// A snapshot that is being written from an overlay. Dropping it waits for the end.
-pub(super) struct BackgroundPush(Option<JoinHandle<()>>, Receiver<Pushed>);
-
-pub(super) type Pushed = Result<(PushReport, Changes), Failure>;
-
-/// Begins a push. Waits up to `patience` while other work, such as the pruning of an older generation, holds the
-/// service's snapshots.
-pub(crate) fn begin_push(
-    store: &Store,
-    request: &PushRequest,
-    patience: Duration,
-) -> Result<Push, PushError> {
-    unless_busy(patience, || store.begin_push(request.clone()))
-}
-
-/// Repeats the start of a push for up to `patience` while the store is busy.
-pub(super) fn unless_busy(
-    patience: Duration,
-    begin: impl Fn() -> Result<Push, PushError>,
-) -> Result<Push, PushError> {
-    let began = Instant::now();
-    loop {
-        match begin() {
-            Err(PushError::Busy { .. }) if began.elapsed() < patience => thread::sleep(limits::BUSY_PAUSE),
-            outcome => return outcome,
-        }
-    }
-}
-
-/// What a snapshot is written from.
-pub(super) struct Contents {
-    pub(super) changes: Changes,
-    pub(super) disk: Option<FrozenDisk>,
-    /// The packs that its checkpoints have completed.
-    pub(super) sealed: Vec<PackRef>,
-}
-
-/// Waits until this node's replica has the log so far, unless it does not follow, and returns its files of these packs.
-fn own_files(log: &SharedLog, packs: Vec<PackRef>) -> Vec<(PackRef, PathBuf)> {
-    let Some(find) = log.own_packs.get() else { return Vec::new() };
-    let index = log.last_index();
-    let is_behind = |leader: &Leader| {
-        let voters = leader.voters();
-        voters.iter().any(|own| own.node == leader.term().node && own.index < index && own.obstacle.is_none())
-    };
-    let began = Instant::now();
-    while !packs.is_empty()
-        && log.read(is_behind) == Some(true)
-        && began.elapsed() < limits::RESTORE_POINT_WAIT
-    {
-        thread::sleep(limits::SAVING_POLL);
-    }
-    packs.into_iter().filter_map(|pack| Some((pack, find(pack.id)?))).collect()
-}
-
-fn push(store: &Store, request: &PushRequest, contents: Contents, log: &SharedLog) -> Pushed {
-    let Contents { changes, disk, sealed } = contents;
-    let sealed = own_files(log, sealed);
-    let mut push = begin_push(store, request, limits::BUSY_PATIENCE)?;
-    if !push.continues() {
-        return Err(NoParent.into());
-    }
-    push.leave_half_the_cores();
-    push.offer_packs(&sealed)?;
-    changes.regions.iter().try_for_each(|(name, region)| ingest_unsaved(&mut push, name, region))?;
-    if let Some((name, disk)) = &disk {
-        push.ingest_changes(name, disk.source(), disk.changed())?;
-        disk.check()?;
-    }
-    let report = push.commit()?;
-    disk.iter().for_each(|(_, disk)| disk.stored());
-    Ok((report, changes))
-}
-
-impl BackgroundPush {
-    pub(super) fn start(
-        store: Store,
-        request: PushRequest,
-        contents: Contents,
-        log: Arc<SharedLog>,
-    ) -> std::io::Result<Self> {
-        let (sender, outcome) = sync_channel(1);
-        let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
-            // The receiver outlives the thread.
-            let _ = sender.send(push(&store, &request, contents, &log));
-            log.wake_vm();
-        })?;
-        Ok(Self(Some(thread), outcome))
-    }
-
-    /// The outcome, if there is one within `wait`.
-    pub(super) fn outcome(&self, wait: Duration) -> Option<Pushed> {
-        match self.1.recv_timeout(wait) {
-            Err(RecvTimeoutError::Timeout) => None,
-            outcome => Some(outcome.unwrap_or_else(|_| Err("the snapshot's thread has failed".into()))),
-        }
-    }
-}
-
-impl Drop for BackgroundPush {
-    fn drop(&mut self) {
-        // A panic has been reported as the outcome.
-        let _ = self.0.take().map(JoinHandle::join);
     }
 }

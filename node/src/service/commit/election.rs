@@ -17,15 +17,15 @@ use crate::replica::log::{LogReplicas, read_message};
 
 /// The way to all replicas of one service.
 #[derive(Clone)]
-pub(super) struct Network {
-    pub(super) service: ServiceName,
-    pub(super) cluster: Cluster,
-    pub(super) local: LogReplicas,
+pub(crate) struct Network {
+    pub(crate) service: ServiceName,
+    pub(crate) cluster: Cluster,
+    pub(crate) local: LogReplicas,
 }
 
 impl Network {
     /// Returns none for this node, whose replica needs no stream.
-    pub(super) async fn connect(&self, node: NodeId) -> Result<Option<ForwardStream>, String> {
+    pub(crate) async fn connect(&self, node: NodeId) -> Result<Option<ForwardStream>, String> {
         if node == self.cluster.node_id() {
             return Ok(None);
         }
@@ -55,7 +55,7 @@ impl Network {
 
     /// Runs a campaign. A member has `answer_timeout` to accept the request, and to answer it if its promise is not
     /// needed.
-    pub(super) async fn campaign(
+    pub(crate) async fn campaign(
         self,
         campaign: Campaign,
         members: Vec<Member>,

@@ -11,7 +11,7 @@ use sustain_vmdriver::OutputHold;
 use tokio::io::ReadBuf;
 
 use crate::limits::{HELD_BYTES_MAX, HELD_CONNECTION_BYTES_MAX};
-use crate::service::output::SharedLog;
+use crate::service::commit::SharedLog;
 
 /// What a piece counts towards the bounds besides its bytes.
 const PIECE_BYTES: usize = 64;
