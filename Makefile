@@ -47,8 +47,7 @@ PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus
 # Commands that install the S3 server, and tell the tests where it is.
 WITH_SEAWEEDFS = SUSTAIN_WEED=$$(dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs); export SUSTAIN_WEED;
 
-# The last release without a gateway, and the last one whose checkpoints need twice today's system calls.
-RELEASE_WITHOUT_GATEWAY := cffee6f2
+# The last release whose checkpoints need twice today's system calls.
 RELEASE_WITH_COSTLY_CHECKPOINTS := 75efc0d8
 
 GUEST := $(or $(SUSTAIN_GUEST_DIR),target/guest)
@@ -207,11 +206,11 @@ UNKNOWN_PARTS = $(filter-out $(PARTS_OF_SLOW_TIER),$(basename $(PARTS)))
 
 # A commit that is not a release is compared with the records of the last release before it.
 .PHONY: test-upgrade
-test-upgrade: setup build ## Run all upgrades from the newest release, and the migrations of older ones (ALL=1, FROM=COMMIT)
+test-upgrade: setup build ## Run all upgrades from the newest release, and the migrations of older ones (FROM=COMMIT)
 	failed=0; \
 	for release in $(RELEASES); do \
 		$(call WITH_RELEASE,$$release) \
-		tests=$$(dev/scripts/releases upgrades $$release $(if $(ALL)$(FROM),all)); \
+		tests=$$(dev/scripts/releases upgrades $$release); \
 		echo "Upgrades from $$release"; \
 		$(SLOW) --test suite -- $$tests || failed=1; \
 	done; \
@@ -254,7 +253,6 @@ test-connections: $(call SLICE_TARGETS,test-connections) ## Test how clients rea
 
 .PHONY: test-connections.gateway
 test-connections.gateway: setup-connections build ## Test client addresses, UDP, and connections that outlive the primary
-	$(call WITH_RELEASE,$(RELEASE_WITHOUT_GATEWAY)) \
 	$(SLOW) --test suite -E 'test(/^connections::/) - test(/^connections::(lan|certificates)::/)'
 
 .PHONY: test-connections.lan

@@ -221,8 +221,7 @@ pub const JOBS_ACTIVE: usize = 16;
 /// Maximum concurrent replication requests, to all nodes together.
 pub const REQUESTS_MAX: usize = 16;
 
-/// Maximum concurrent replication requests to one node: for each class of urgency, or in all if the node speaks wire
-/// version 4.
+/// Maximum concurrent replication requests to one node for each class of urgency.
 pub const REQUESTS_PER_PEER: usize = 2;
 
 /// Maximum replication requests of one node served at once: those of all classes.

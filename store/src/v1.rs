@@ -36,17 +36,6 @@ pub trait Capabilities: Copy {
     fn allows_remote_base(self) -> bool {
         self.number() >= 2
     }
-
-    /// Whether a rebase may replicate its packs before it commits. A node with wire version 4 would take them for a
-    /// snapshot.
-    fn allows_staging(self) -> bool {
-        !self.admits_wire_version_4()
-    }
-
-    /// Whether the cluster may have members that speak only wire version 4.
-    fn admits_wire_version_4(self) -> bool {
-        self.number() < 2
-    }
 }
 
 impl Capabilities for StoreFormat {

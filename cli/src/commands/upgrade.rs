@@ -17,10 +17,8 @@ use crate::target::{Selection, Target};
 /// the last rebase are stored and sent again. Snapshot IDs and pins stay valid. Releases that know only format 1 cannot
 /// use the store or join the cluster afterwards.
 ///
-/// Log format 2 keeps a synchronous service answering while its guest reads or writes large files. A cluster gets it if
-/// every member responds. Releases before 0.2 cannot connect afterwards. Disk mode is enabled in the same way, and
-/// shuts out release 0.2. So is log format 3, which makes commits faster and shuts out release 0.3, and the record of
-/// lost chunks, which shuts out release 0.4. The exit code is 3 if a member prevents one of these steps.
+/// A node upgrades its own store when it starts. In a cluster, the command lets services continue without a lost chunk,
+/// which shuts out release 0.4. Every member must respond and run this release, or the exit code is 3.
 ///
 /// The command also lists each service and member that has kept a weaker default of an earlier release, with the way to
 /// change or confirm it. It changes none of them unasked, and they do not affect the exit code.
@@ -60,21 +58,14 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     if !args.dry_run {
         let mut request = UpgradeCall::new(false);
         request.restrict = args.restrict;
-        let moves_logs = report.log_format == Some(1) && report.log_format_awaits.is_empty();
-        // A script without `--yes` still succeeds on store format 2, and leaves the logs as they are.
-        request.logs =
-            (moves_logs || report.disabled.values().any(Vec::is_empty)) && args.confirm.is_possible();
+        // A script without `--yes` still succeeds on store format 2, and enables nothing.
+        request.logs = report.disabled.values().any(Vec::is_empty) && args.confirm.is_possible();
         if report.format == 1 {
-            let consequence = match target {
-                Target::Store(_) => {
-                    "older releases cannot open a store of format 2, and it cannot be converted back"
-                }
-                Target::Daemon(_) => "no node can be downgraded after the move to store format 2",
-            };
+            let consequence =
+                "older releases cannot open a store of format 2, and it cannot be converted back";
             args.confirm.ask(consequence, output)?;
         } else if request.logs {
-            let step = if moves_logs { "the move to log format 2" } else { "new capabilities are enabled" };
-            args.confirm.ask(&format!("no node can be downgraded after {step}"), output)?;
+            args.confirm.ask("no node can be downgraded after new capabilities are enabled", output)?;
         }
         report = call(&request)?;
     }
@@ -83,7 +74,7 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     if let Some(failure) = failure {
         return Ok(failure.exit_code);
     }
-    let is_complete = report.log_format != Some(1) && report.disabled.is_empty();
+    let is_complete = report.disabled.is_empty();
     let was_requested = !args.dry_run && args.confirm.is_possible();
     Ok(if was_requested && !is_complete { exit::PARTIAL } else { exit::SUCCESS })
 }
@@ -100,10 +91,8 @@ fn describe(report: &UpgradeOutput) -> String {
         Some(format) => format!("node {}: format {format}", node.name),
         None => format!("node {}: not responding; it follows when it returns", node.name),
     }));
-    lines.extend(report.log_format.map(|format| describe_logs(format, &report.log_format_awaits)));
-    if report.log_format > Some(1) {
-        lines.extend(report.disabled.iter().map(|(name, awaited)| describe_disabled(name, awaited)));
-    }
+    lines.extend(report.log_format.map(|format| format!("checkpoint logs: format {format}")));
+    lines.extend(report.disabled.iter().map(|(name, awaited)| describe_disabled(name, awaited)));
     lines.extend(report.former_defaults.iter().map(describe_former));
     lines.join("\n")
 }
@@ -123,19 +112,6 @@ fn describe_disabled(capability: &str, awaited: &[String]) -> String {
     } else {
         format!(
             "{capability}: disabled; start this release on {}, and run the command again",
-            awaited.join(", ")
-        )
-    }
-}
-
-fn describe_logs(format: u16, awaited: &[String]) -> String {
-    if format > 1 {
-        format!("checkpoint logs: format {format}")
-    } else if awaited.is_empty() {
-        "checkpoint logs: format 1; `snapctl upgrade --yes` moves them to format 2".to_owned()
-    } else {
-        format!(
-            "checkpoint logs: format 1; start this release on {}, and run the command again",
             awaited.join(", ")
         )
     }

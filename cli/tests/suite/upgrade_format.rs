@@ -9,10 +9,9 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 use sustain_store::{Store, StoreFormat, StoreOptions};
-use sustain_testkit::releases::Release;
 
 use crate::cluster::Cluster;
-use crate::command_failover::{count_durably, example, planned_with};
+use crate::command_failover::example;
 use crate::membership::{join, wait_until_healthy};
 use crate::support::{Bench, PROGRAM, files_below, noise, patch, run_of};
 use crate::upgrade::released_snapctl;
@@ -140,11 +139,6 @@ fn the_release_refuses_a_format_2_store_without_damaging_it() {
     assert_eq!(fs::read(bench.store().join("key")).unwrap(), before[&bench.store().join("key")]);
 }
 
-fn upgrade_at(cluster: &Cluster, node: usize) -> Output {
-    let mut command = run_of(PROGRAM.as_ref());
-    command.arg("--config").arg(cluster.config(node)).args(["upgrade", "--yes"]).output().unwrap()
-}
-
 /// The report of an upgrade that a member keeps from completing.
 pub(crate) fn incomplete_upgrade(cluster: &Cluster, node: usize) -> Value {
     let output = run_of(PROGRAM.as_ref())
@@ -156,16 +150,6 @@ pub(crate) fn incomplete_upgrade(cluster: &Cluster, node: usize) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn assert_refused(cluster: &Cluster, node: usize, reason: &str) {
-    let output = upgrade_at(cluster, node);
-    assert!(output.status.code() == Some(12) && stderr(&output).contains(reason), "{}", stderr(&output));
-    assert_eq!(cluster.status(node).unwrap()["store_format"], 1);
-}
-
-fn wait_for_format(cluster: &Cluster, node: usize, format: u16) {
-    cluster.wait("the format", || cluster.status(node).filter(|status| status["store_format"] == format));
-}
-
 /// Makes a node like one whose configuration was written by hand.
 fn remove_record(cluster: &Cluster, node: usize) {
     fs::remove_file(cluster.config(node).with_file_name("node.format")).unwrap();
@@ -173,15 +157,6 @@ fn remove_record(cluster: &Cluster, node: usize) {
 
 fn is_marked_new(cluster: &Cluster, node: usize) -> bool {
     cluster.config(node).with_file_name("store").join("new").exists()
-}
-
-/// Waits until a node has recorded that this many peers support format 2.
-fn wait_until_seen(cluster: &Cluster, node: usize, peers: usize) {
-    let path = cluster.config(node).with_file_name("node.format");
-    cluster.wait("the peers' support", || {
-        let record: toml::Table = fs::read_to_string(&path).ok()?.parse().unwrap();
-        (record["capable"].as_array()?.len() == peers).then_some(())
-    });
 }
 
 fn assert_gathers(cluster: &Cluster, node: usize, (snapshot, bytes): &(String, Vec<u8>)) {
@@ -197,134 +172,74 @@ fn push_at(cluster: &Cluster, bench: &Bench, number: u64) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
+fn nodes_upgrade_stores_of_format_1_when_they_start() {
     let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
-    // The nodes of an older release have stores, but no records.
+    // The nodes of the first release have stores, but no records.
     for node in 0..3 {
         remove_record(&cluster, node);
         let options = StoreOptions { create: true, ..StoreOptions::default() };
         Store::open_as(&cluster.config(node).with_file_name("store"), options, StoreFormat::V1).unwrap();
+        cluster.spawn(node as u8);
     }
-    (0..2).for_each(|node| cluster.spawn(node));
-    wait_until_seen(&cluster, 1, 1);
-    assert_refused(&cluster, 1, "node-3 does not respond, and has not been seen to support it");
-    cluster.spawn(2);
-    join(&mut cluster, 0, &["--holder"]);
-    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
-    let before = [push_at(&cluster, &bench, 0), push_at(&cluster, &bench, 1)];
-    wait_until_seen(&cluster, 1, 3);
-    cluster.wait("the new node's decision", || (!is_marked_new(&cluster, 3)).then_some(()));
-    (0..4).for_each(|node| wait_for_format(&cluster, node, 1));
-    cluster.kill(2);
-    cluster.wait("the loss", || {
-        let peers = cluster.status(1)?["peers"].as_array()?.clone();
-        peers.iter().any(|peer| peer["reachable"] == false).then_some(())
-    });
+    wait_until_healthy(&cluster, &[0, 1, 2]);
+    let pushed = push_at(&cluster, &bench, 0);
+    for node in 0..3 {
+        assert_eq!(cluster.status(node).unwrap()["store_format"], 2);
+        assert_gathers(&cluster, node, &pushed);
+        assert!(!has_lost_chunks(&cluster, node));
+    }
+}
 
-    let done = incomplete_upgrade(&cluster, 1);
-    let formats: Vec<&Value> = done["nodes"].as_array().unwrap().iter().map(|node| &node["format"]).collect();
-    assert_eq!(formats, [&json!(2), &Value::Null, &json!(2)], "{done}");
-    assert_eq!([&done["format"], &done["services"][0]["format"]], [2, 2], "{done}");
-    let after = push_at(&cluster, &bench, 2);
-    cluster.spawn(2);
-    join(&mut cluster, 0, &[]);
-    for node in [2, 4] {
-        wait_for_format(&cluster, node, 2);
-        before.iter().chain([&after]).for_each(|pushed| assert_gathers(&cluster, node, pushed));
-    }
-    // The storage-only node has followed without receiving the data again.
-    let has_it = |log: &Value| log.as_array().unwrap().iter().any(|found| found["id"] == after.0);
-    cluster.wait("the copy", || cluster.at(3, &["log", "files"]).filter(has_it));
-    assert!(pack_bytes(&cluster.config(3).with_file_name("store")) < STATE_BYTES as u64 * 5 / 4);
+fn has_lost_chunks(cluster: &Cluster, node: usize) -> bool {
+    cluster.config(node).with_file_name("store").join("capability-lost-chunks").exists()
+}
+
+fn wait_for_lost_chunks(cluster: &Cluster, node: usize) {
+    cluster.wait("the capability", || has_lost_chunks(cluster, node).then_some(()));
 }
 
 #[test]
-fn a_new_cluster_has_format_2() {
-    let cluster = Cluster::start(1, &[]);
-    assert_eq!(cluster.wait("the status", || cluster.status(0))["store_format"], 2);
-    wait_for_log_format_2(&cluster, 0);
-}
-
-fn wait_for_log_format_2(cluster: &Cluster, node: usize) {
-    let mark = cluster.config(node).with_file_name("store").join("log-format-2");
-    cluster.wait("log format 2", || mark.exists().then_some(()));
+fn a_new_cluster_has_every_capability() {
+    wait_for_lost_chunks(&Cluster::start(1, &[]), 0);
 }
 
 #[test]
-fn an_existing_cluster_gets_log_format_2_only_with_consent_and_with_all_members() {
+fn an_existing_cluster_gets_a_capability_only_with_consent_and_with_all_members() {
     let mut cluster = Cluster::planned(3, &[]);
     for node in 0..3 {
         fs::write(cluster.config(node).with_file_name("node.format"), "format = \"V2\"\ncapable = []\n")
             .unwrap();
     }
     (0..2).for_each(|node| cluster.spawn(node));
-    let lacks_one = |report: &Value| report["log_format_awaits"] == json!(["node-3"]);
+    let lacks_one = |report: &Value| report["disabled"] == json!({ "lost-chunks": ["node-3"] });
     cluster.wait("the report", || cluster.at(0, &["upgrade", "--dry-run"]).filter(lacks_one));
-    assert_eq!(incomplete_upgrade(&cluster, 0)["log_format"], 1);
+    assert!(lacks_one(&incomplete_upgrade(&cluster, 0)));
     cluster.spawn(2);
     wait_until_healthy(&cluster, &[0, 1, 2]);
-    assert_eq!(cluster.try_at(0, &["upgrade"]).unwrap()["log_format"], 1);
-    assert_eq!(cluster.try_at(0, &["upgrade", "--yes"]).unwrap()["log_format"], 3);
+    assert_eq!(cluster.try_at(0, &["upgrade"]).unwrap()["disabled"], json!({ "lost-chunks": [] }));
+    assert_eq!(cluster.try_at(0, &["upgrade", "--yes"]).unwrap()["disabled"], json!({}));
     join(&mut cluster, 0, &[]);
-    (0..4).for_each(|node| wait_for_log_format_2(&cluster, node));
+    (0..4).for_each(|node| wait_for_lost_chunks(&cluster, node));
 }
 
 #[test]
-fn a_cluster_configured_by_hand_has_format_2_once_all_its_nodes_have_started() {
+fn a_cluster_configured_by_hand_has_every_capability_once_all_its_nodes_have_started() {
     let mut cluster = Cluster::planned(3, &[]);
     (0..3).for_each(|node| remove_record(&cluster, node));
     (0..2).for_each(|node| cluster.spawn(node));
-    (0..2).for_each(|node| wait_until_seen(&cluster, node, 1));
+    cluster.wait("an exchange", || {
+        cluster.at(0, &["upgrade", "--dry-run"]).filter(|it| it["nodes"][0]["format"] == 2)
+    });
     // The third node may yet turn out to run an older release. A restart does not end the wait.
     cluster.kill(0);
     cluster.spawn(0);
-    (0..2).for_each(|node| wait_for_format(&cluster, node, 1));
+    cluster.wait("the status", || cluster.status(0));
+    assert!((0..2).all(|node| is_marked_new(&cluster, node) && !has_lost_chunks(&cluster, node)));
     cluster.spawn(2);
     for node in 0..3 {
-        wait_for_format(&cluster, node, 2);
-        wait_for_log_format_2(&cluster, node);
+        wait_for_lost_chunks(&cluster, node);
         cluster.wait("the mark's removal", || (!is_marked_new(&cluster, node)).then_some(()));
     }
-}
-
-#[test]
-#[ignore = "needs the released snapctl; make test-upgrade runs it"]
-fn a_running_cluster_of_the_release_moves_to_format_2_and_shuts_the_release_out() {
-    let (old, bench) = (released_snapctl(), Bench::new());
-    let mut cluster = planned_with(&old, &example(&bench), &[]);
-    (0..4).for_each(|node| cluster.spawn(node));
-    let (_, boot) = count_durably(&cluster, cluster.server(None));
-    let pushed = [push_at(&cluster, &bench, 0), push_at(&cluster, &bench, 1)];
-    for node in [3, 2, 1, 0] {
-        if node == 0 {
-            let wire = Release::selected().wire;
-            assert_refused(&cluster, 1, &format!("node-1 runs an older release (wire version {wire})"));
-        }
-        cluster.signal(node, rustix::process::Signal::TERM);
-        cluster.nodes[node].take().unwrap().wait().unwrap();
-        cluster.programs[node] = PROGRAM.into();
-        cluster.spawn(node as u8);
-        wait_until_healthy(&cluster, &[0, 1, 2, 3]);
-    }
-    let output = upgrade_at(&cluster, 2);
-    assert!(output.status.success(), "{}", stderr(&output));
-    cluster.wait("the primary's rebase", || {
-        let services = cluster.at(3, &["upgrade", "--dry-run"])?["services"].as_array()?.clone();
-        (services.len() == 2 && services.iter().all(|service| service["format"] == 2)).then_some(())
-    });
-    let primary = cluster.server(None);
-    let (counted, _) = count_durably(&cluster, primary);
-    cluster.kill_with_vm(primary);
-    let successor = cluster.server(Some(primary));
-    let now = cluster.wait("the service", || cluster.ask(successor as u8, "/peek"));
-    assert!(now.0 >= counted && now.1 == boot, "{counted} was durable, but found {now:?}");
-    pushed.iter().for_each(|pushed| assert_gathers(&cluster, successor, pushed));
-
-    let store = cluster.config(primary).with_file_name("store");
-    let (before, mut downgraded) = (contents(&store), run_of(&old));
-    let output = downgraded.arg("node").arg("--config").arg(cluster.config(primary)).output().unwrap();
-    assert_eq!(output.status.code(), Some(13), "{}", stderr(&output));
-    assert!(contents(&store) == before, "the release changed the store");
 }
 
 /// `status --check` passed on a node that had just started, so a rolling upgrade stopped the next one too soon.
@@ -340,28 +255,4 @@ fn a_starting_node_reports_the_services_that_it_has_not_started() {
     cluster.spawn(0);
     let status = cluster.wait("the status", || cluster.status(0));
     assert!(status["problems"].to_string().contains("counter: "), "{status}");
-}
-
-/// A released node stores the snapshots, but not the definition, which holds their key.
-#[test]
-#[ignore = "needs the released snapctl; make test-upgrade runs it"]
-fn a_released_node_does_not_make_a_created_service_durable() {
-    let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
-    // A released node cannot connect to a cluster of store format 2.
-    (0..3).for_each(|node| remove_record(&cluster, node));
-    cluster.allow(0, &["command-driver"]);
-    [0, 2].into_iter().for_each(|node| cluster.spawn(node));
-    let options = ["--no-wait", "--interval", "0.2s", "--tolerance", "1"];
-    cluster.create_example(0, "counter", &example(&bench), &options);
-    cluster.programs[1] = released_snapctl();
-    cluster.spawn(1);
-    // Snapshots thin out while none becomes durable, so the sixth follows the first by seconds.
-    cluster.wait("replicas", || cluster.at(1, &["log", "counter"]).filter(|log| log[5].is_object()));
-    let durable = |cluster: &Cluster| cluster.status(0)?["services"][0]["durable_seq"].as_u64();
-    assert_eq!(durable(&cluster), None);
-
-    cluster.kill(1);
-    cluster.programs[1] = PROGRAM.into();
-    cluster.spawn(1);
-    cluster.wait("durability", || durable(&cluster));
 }

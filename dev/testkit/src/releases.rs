@@ -45,6 +45,12 @@ impl Release {
         releases
     }
 
+    /// The last release, whose interfaces must keep working.
+    #[must_use]
+    pub fn newest() -> Self {
+        Self::matching(|_| true).pop().unwrap()
+    }
+
     /// Returns the release that `make test-upgrade` or `make record-compat` has selected.
     pub fn selected() -> Self {
         let commit = std::env::var("SUSTAIN_OLD_RELEASE");

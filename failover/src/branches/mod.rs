@@ -175,13 +175,9 @@ impl Machine {
         (self.branches.ledger.changes, self.branches.ledger.decisions)
     }
 
-    /// Whether traffic decides between two primaries. Otherwise the greater term wins: a quorum has elected it, or a
-    /// member speaks wire version 4.
+    /// Whether traffic decides between two primaries. Otherwise the greater term wins, which a quorum has elected.
     pub(crate) fn arbitrates(&self) -> bool {
-        self.branches.settings.is_some()
-            && !self.config.quorum
-            && !self.has_log()
-            && self.outdated_peers().next().is_none()
+        self.branches.settings.is_some() && !self.config.quorum && !self.has_log()
     }
 
     /// The term that this node has claimed, or that of the primary whose heartbeats arrive.

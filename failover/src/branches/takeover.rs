@@ -59,10 +59,8 @@ impl Machine {
         let has_stopped = lost.node == self.config.node
             || self.stopped_term == Some(lost)
             || ballots.contains_key(&lost.node);
-        // Wire version 4 does not report waiting clients.
         let is_wanted = self.branches.conditions.has_waiting_client
-            || self.views(now_ms).any(|(_, view)| view.has_waiting_client)
-            || self.outdated_peers().any(|peer| ballots.contains_key(peer));
+            || self.views(now_ms).any(|(_, view)| view.has_waiting_client);
         if 2 * answered >= nodes || has_stopped || is_wanted {
             return None;
         }

@@ -376,21 +376,6 @@ fn a_verdict_that_arrives_after_the_reporter_has_resumed_is_void() {
 }
 
 #[test]
-fn the_greater_term_wins_while_a_member_is_outdated() {
-    let mut cluster = Cluster::warmed_up(8, 3);
-    cluster.kill(1);
-    cluster.nodes[1].is_outdated = true;
-    cluster.start(1);
-    cluster.serve(&[], 3_000);
-    cluster.partition([0, 1, 1, 0, 0]);
-    cluster.serve(&[0], 6_000);
-    cluster.heal();
-    cluster.serve(&[], SETTLE_MS);
-    assert_eq!(cluster.only_primary(), 1);
-    assert_eq!(cluster.machine(2).divergences(cluster.running_tip().term).len(), 1);
-}
-
-#[test]
 fn the_records_are_bounded_keep_open_conflicts_and_travel_as_changes() {
     let mut cluster = conflict([0, 1, 1, 1, 0], 4);
     let (mut tip, open) = (cluster.running_tip(), cluster.conflicts()[0].clone());

@@ -16,8 +16,6 @@ pub enum PeerAnswer {
     View(Box<View>),
     /// It stores snapshots but does not have the service in its configuration.
     StorageOnly,
-    /// It speaks wire version 4.
-    Outdated,
 }
 
 #[derive(Debug, Default)]
@@ -87,10 +85,7 @@ impl Machine {
 
     /// Whether any node has completed its takeover and is live.
     pub fn has_primary(&self, now_ms: u64) -> bool {
-        let is_outdated = |term: Term| self.outdated_peers().any(|peer| *peer == term.node);
-        self.primary_term().is_some()
-            || self.primary_lifecycle(now_ms).is_some()
-            || self.live_primary(now_ms).is_some_and(is_outdated)
+        self.primary_term().is_some() || self.primary_lifecycle(now_ms).is_some()
     }
 
     /// The number of reachable peers whose disks are full, slow or broken.
@@ -126,12 +121,6 @@ impl Machine {
 
     pub fn is_storage_only(&self, node: &NodeId) -> bool {
         self.is_witness(node) || matches!(self.branches.views.last(node), Some(PeerAnswer::StorageOnly))
-    }
-
-    /// The members that were last seen to speak wire version 4.
-    pub fn outdated_peers(&self) -> impl Iterator<Item = &NodeId> {
-        let peers = self.branches.views.0.iter();
-        peers.filter(|(_, peer)| matches!(peer.answer, Some(PeerAnswer::Outdated))).map(|(node, _)| node)
     }
 
     pub(super) fn ask_views(&mut self, now_ms: u64) {
@@ -186,7 +175,7 @@ impl Machine {
         let term = self.state.reign().map(|leadership| leadership.term);
         let agrees = move |(node, answer): &(NodeId, &PeerAnswer)| match answer {
             PeerAnswer::View(view) => term.is_some_and(|term| backs(view, term)),
-            PeerAnswer::StorageOnly | PeerAnswer::Outdated => !self.is_witness(node),
+            PeerAnswer::StorageOnly => !self.is_witness(node),
         };
         self.branches.views.current(now_ms).filter(agrees).map(|(node, _)| node)
     }

@@ -9,8 +9,8 @@ pub(crate) mod peer_status;
 mod restriction;
 mod serve;
 mod sites;
-mod store_format;
 pub(crate) mod uploads;
+mod versions;
 pub(crate) mod witnesses;
 
 use std::collections::BTreeSet;
@@ -128,7 +128,7 @@ impl Cluster {
         let observer = Arc::new(Observer(handler.clone()));
         let searcher = paths.discovery.clone();
         let (net, endpoint) = Net::new(socket, &config, paths, tasks, observer.clone())?;
-        net.restrict(store_format::versions(config.tuning.versions, &store))?;
+        net.restrict(versions::admitted(config.tuning.versions, &store))?;
         // Read from disk before any task starts, so that a node that cannot start never contacts its peers.
         let state = driver::open(&config, &store)?;
         let membership =
@@ -137,7 +137,7 @@ impl Cluster {
         let replication = Replication::start(transfers.clone(), state, observer)?;
         let layers = Arc::new(Layers { net, membership, transfers, replication, handler });
         layers.net.tasks.spawn(accept::run(layers.clone(), endpoint));
-        layers.net.tasks.spawn(store_format::follow(layers.clone()));
+        layers.net.tasks.spawn(versions::follow(layers.clone()));
         layers.net.tasks.spawn(discovery::run(layers.net.clone(), searcher, config.own.address, address));
         let peers = layers.net.peers.ids().len();
         tracing::info!(cluster = layers.net.cluster, node = %layers.net.id, %address, peers, "joined");
@@ -453,11 +453,10 @@ impl Cluster {
         service: ServiceName,
         guest_port: NonZeroU16,
     ) -> Result<ForwardStream, RequestError> {
-        self.forward_as(Exchange { to, what: "a probe" }, service, guest_port, Call::Probe { guest_port })
-            .await
+        self.forward_as(Exchange { to, what: "a probe" }, service, Call::Probe { guest_port }).await
     }
 
-    /// As [`Cluster::forward`], and tells the client's address unless the peer has wire version 4.
+    /// As [`Cluster::forward`], and tells the client's address.
     ///
     /// # Errors
     /// As for [`Cluster::forward`].
@@ -469,21 +468,16 @@ impl Cluster {
         address: std::net::SocketAddr,
     ) -> Result<ForwardStream, RequestError> {
         let call = Call::Client { guest_port, address };
-        self.forward_as(Exchange { to, what: "a client's connection" }, service, guest_port, call).await
+        self.forward_as(Exchange { to, what: "a client's connection" }, service, call).await
     }
 
     async fn forward_as(
         &self,
         exchange: Exchange,
         service: ServiceName,
-        guest_port: NonZeroU16,
         call: Call,
     ) -> Result<ForwardStream, RequestError> {
-        let request = AnyRequest::Call(service.clone(), call);
-        match self.until_stopped(forward::open(&self.layers.net, exchange, request)).await {
-            Err(RequestError::Unspoken { .. }) => self.forward(exchange.to, service, guest_port).await,
-            outcome => outcome,
-        }
+        self.until_stopped(forward::open(&self.layers.net, exchange, AnyRequest::Call(service, call))).await
     }
 
     /// Opens a tunnel to the gateway of a service's VM on a peer. See [`Call::Tunnel`].

@@ -5,14 +5,11 @@
 
 use sustain_mesh::membership::witness::{Ports, Restriction};
 use sustain_proto::wire::{Ballot, Call, Reply, Request, Response};
-use sustain_proto::{CapabilityReport, CapabilitySet, NodeId, StoreFormat};
+use sustain_proto::{CapabilityReport, CapabilitySet, NodeId};
 
 use crate::cluster::Layers;
 
 pub(super) const REFUSAL: &str = "a node without the cluster's secret may not ask for this";
-
-/// The log format that enables nothing.
-const FIRST_LOG_FORMAT: u16 = 1;
 
 /// What a peer is restricted to, if it is. A node that has just been removed is left with the least.
 pub(super) fn of(layers: &Layers, peer: NodeId) -> Option<Restriction> {
@@ -31,13 +28,11 @@ pub(super) const fn allows_request(request: &Request) -> bool {
     matches!(request, Request::Roster { .. } | Request::Forks { .. } | Request::Snapshots { .. })
 }
 
-/// Returns a call in the form in which it is answered, or `None` to refuse it. The sender learns this node's formats,
-/// but cannot raise them.
+/// Returns a call in the form in which it is answered, or `None` to refuse it. The sender learns this node's
+/// capabilities, but cannot enable any.
 pub(super) fn vet_call(call: Call) -> Option<Call> {
     match call {
-        Call::View(_) | Call::Describe | Call::Leaving => Some(call),
-        Call::StoreFormat(_) => Some(Call::StoreFormat(StoreFormat::V1)),
-        Call::LogFormat(_) => Some(Call::LogFormat(FIRST_LOG_FORMAT)),
+        Call::View(_) | Call::Describe | Call::Leaving | Call::StoreFormat(_) => Some(call),
         Call::Capabilities(report) => Some(Call::Capabilities(only_supported(&report))),
         _ => None,
     }
@@ -65,8 +60,7 @@ pub(super) fn vet_response(response: Response, restriction: &Restriction) -> Res
 }
 
 /// Removes the claims from a reply that only a node which runs the service could make, or that would enable a
-/// capability. The caller must vet a [`Reply::Hosting`], whose encoding this crate does not know, and must not adopt a
-/// [`Reply::StoreFormat`].
+/// capability. The caller must vet a [`Reply::Hosting`], whose encoding this crate does not know.
 pub(super) fn vet_reply(reply: Reply) -> Reply {
     match reply {
         Reply::View(_)
@@ -75,7 +69,6 @@ pub(super) fn vet_reply(reply: Reply) -> Reply {
         | Reply::Resolved(_)
         | Reply::Control(_)
         | Reply::CpuModel(_) => Reply::NoService,
-        Reply::LogFormat(_) => Reply::LogFormat(FIRST_LOG_FORMAT),
         Reply::Capabilities(report) => Reply::Capabilities(only_supported(&report)),
         other => other,
     }

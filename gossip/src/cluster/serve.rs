@@ -15,7 +15,6 @@ use crate::transfer::{queries, serve};
 
 /// Serves an inbound bulk connection.
 pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Connection) {
-    let version = sustain_mesh::net::protocol::version(connection);
     loop {
         tokio::select! {
             streams = connection.accept_bi() => {
@@ -31,7 +30,7 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
                 }
                 let handler = layers.handler.clone();
                 let protects = move |service: &ServiceName| handler.protects(peer, service);
-                layers.net.tasks.spawn(messages::take(layers.replication.clone(), (peer, version), stream, protects));
+                layers.net.tasks.spawn(messages::take(layers.replication.clone(), peer, stream, protects));
             }
         }
     }

@@ -3,7 +3,6 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::NodeNumber;
 use super::faults::{Kinds, Mix};
 use super::net::Link;
 use super::service::Habits;
@@ -90,12 +89,6 @@ impl Scenario {
     /// Whether the services write store format 2, with pack lists and staged rebases.
     pub(super) const fn is_format_2(&self) -> bool {
         self.seed % 7 >= 4
-    }
-
-    /// The wire version between two nodes. With format 1, some clusters are of the previous release, and some mixed.
-    pub(super) const fn wire_version(&self, one: NodeNumber, other: NodeNumber) -> u16 {
-        let is_current = self.is_format_2() || (self.seed % 7 == 1 && one % 3 != 2 && other % 3 != 2);
-        if is_current { 5 } else { 4 }
     }
 
     /// The storage limit of a capped node.

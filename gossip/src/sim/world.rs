@@ -342,9 +342,6 @@ impl World {
     fn note_sender(&mut self, node: NodeNumber, from: NodeId, name: &'static str) -> NodeNumber {
         let sender = self.numbers.get(&from).copied().unwrap_or(0);
         self.note(node, Note::Message(name, sender));
-        if let Some(replicator) = self.nodes.get_mut(&node).and_then(|node| node.replicator.as_mut()) {
-            replicator.set_wire_version(from, self.scenario.wire_version(node, sender));
-        }
         sender
     }
 

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use sustain_proto::wire::Versions;
 use sustain_proto::{
     BaseTree, ListedPack, Manifest, ManifestV2, PackPage, PackRef, RegionName, SnapshotId, SnapshotKind,
     StoreFormat, VersionedManifest,
@@ -223,26 +222,6 @@ async fn migration_sends_no_data_again() {
     nodes[0].wait_level(new, 1).await;
     assert!(uploaded(&nodes) - before < 64 << 10, "{}", uploaded(&nodes) - before);
     assert_eq!(nodes[2].restored(new), bytes);
-    harness::stop(&nodes).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wire_version_4_replicates_format_1_and_is_refused_after_the_upgrade() {
-    let mut configs = harness::configs(2, &Tuning::default());
-    configs[1].1.tuning.versions = Versions::new(3, 4).unwrap();
-    let nodes = harness::launch_as(configs, StoreFormat::V1);
-    harness::wait_connected(&nodes).await;
-    for seed in 0..2 {
-        let pushed = nodes[0].push("mail", &harness::noise(seed, 100_000)).snapshot;
-        nodes[0].retain("mail", 0);
-        nodes[0].wait_level(pushed, 0).await;
-    }
-    nodes[0].store.upgrade().unwrap();
-    let says = |node: &TestNode, advice| {
-        let peer = node.cluster.peers().remove(0);
-        !peer.reachable && peer.obstacle.is_some_and(|obstacle| obstacle.contains(advice))
-    };
-    until("the refusal", || says(&nodes[0], "upgrade it first") && says(&nodes[1], "upgrade this one")).await;
     harness::stop(&nodes).await;
 }
 

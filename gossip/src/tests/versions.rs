@@ -5,14 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use sustain_mesh::net::protocol;
 use sustain_proto::NodeId;
-use sustain_proto::wire::{Lane, Request, Versions};
+use sustain_proto::wire::{Call, Lane, Request, Versions};
 
 use super::gathering::silent;
 use super::harness::{self, TIMEOUT, TestNode, service_name};
 use super::membership::until;
-use crate::cluster::Layers;
-use crate::replication::driver::messages;
-use crate::replication::logic::Message;
 use crate::{Cluster, ClusterConfig, RequestError, Tuning};
 
 fn versions(least: u16, greatest: u16) -> Versions {
@@ -102,7 +99,7 @@ async fn long_five_nodes_are_upgraded_one_by_one_while_data_flows() {
 }
 
 async fn upgrade_node_by_node(count: usize) {
-    let (old, both, new) = (versions(3, 3), versions(3, 4), versions(4, 4));
+    let (old, both, new) = (versions(8, 8), versions(8, 9), versions(9, 9));
     let mut nodes = harness::start(count, &tuning(old)).await;
     let mut seed = 0;
     for step in [both, new] {
@@ -136,57 +133,33 @@ async fn upgrade_node_by_node(count: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_without_a_common_version_report_the_remedy_until_upgraded() {
     let mut configs = harness::configs(2, &Tuning::default());
-    configs[0].1.tuning.versions = versions(2, 2);
-    configs[1].1.tuning.versions = versions(3, 4);
+    configs[0].1.tuning.versions = versions(7, 7);
+    configs[1].1.tuning.versions = versions(8, 9);
     let start = |(number, (socket, config)): (u32, (std::net::UdpSocket, ClusterConfig))| {
         TestNode::start(number, socket, config)
     };
     let mut nodes: Vec<TestNode> = (0..).zip(configs).map(start).collect();
     let obstacle = |node: &TestNode| node.cluster.peers()[0].obstacle.clone().unwrap_or_default();
-    let words = "speaks version 2 of the wire, this node versions 3 and 4 of the wire; upgrade it first";
+    let words = "speaks version 7 of the wire, this node versions 8 and 9 of the wire; upgrade it first, to \
+        release 0.4 or later";
     until("the newer node's message", || obstacle(&nodes[1]) == words).await;
     until("the older node's message", || obstacle(&nodes[0]).ends_with("upgrade this one")).await;
     let request = Request::Snapshots { service: service_name("mail") };
     let error = nodes[1].cluster.request(nodes[0].id(), request, TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("upgrade it first"), "{error}");
     assert!(nodes.iter().all(|node| node.cluster.peers().iter().all(|peer| peer.shut_out.is_none())));
-    upgrade(&mut nodes[0], versions(3, 3)).await;
+    upgrade(&mut nodes[0], versions(8, 8)).await;
     wait_for_all(&nodes).await;
     assert_eq!((obstacle(&nodes[0]), obstacle(&nodes[1])), (String::new(), String::new()));
-    assert_eq!(version(&nodes[1].cluster, nodes[0].id()), Some(3));
+    assert_eq!(version(&nodes[1].cluster, nodes[0].id()), Some(8));
     harness::stop(&nodes).await;
 }
 
-/// Sends a replicator message to a peer, and returns the number of streams that it opened.
-async fn streams_for_a_replicator_message(layers: &Arc<Layers>, to: NodeId) -> u64 {
-    soon(async || layers.net.links.get(to, Lane::Bulk).await.map(drop)).await;
-    let (outbox, waiting) = tokio::sync::mpsc::channel(1);
-    outbox.send(Message::Digest { catalogs: Vec::new(), buckets: None }.into()).await.unwrap();
-    drop(outbox);
-    messages::send(layers.net.clone(), to, waiting).await;
-    // Streams are numbered in the order in which they are opened.
-    layers.net.links.live(to, Lane::Bulk).unwrap().open_uni().await.unwrap().id().index()
-}
-
-/// Every kind of message exists since the first released version, so an earlier version knows none of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_peer_receives_no_unknown_messages() {
-    let mut configs = harness::configs(2, &Tuning::default());
-    configs[0].1.tuning.versions = versions(2, 2);
-    configs[1].1.tuning.versions = versions(2, 3);
-    let start = |(number, (socket, config)): (u32, (std::net::UdpSocket, ClusterConfig))| {
-        TestNode::start(number, socket, config)
-    };
-    let nodes: Vec<TestNode> = (0..).zip(configs).map(start).collect();
-    let (newer, older) = (&nodes[1], nodes[0].id());
-    until("a connection", || version(&newer.cluster, older) == Some(2)).await;
-    let request = Request::Snapshots { service: service_name("mail") };
-    let error = newer.cluster.request(older, request, TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, RequestError::Unspoken { version: 2, .. }), "{error}");
-    assert_eq!(streams_for_a_replicator_message(newer.cluster.layers(), older).await, 0);
-    // If probes were sent, they would be answered by now.
-    tokio::time::sleep(std::time::Duration::from_millis(700)).await;
-    assert!(newer.cluster.peers().iter().all(|peer| !peer.reachable));
-    assert_eq!(nodes[0].recorder.events(), []);
+async fn an_older_peer_receives_no_unknown_call() {
+    let nodes = harness::start(2, &tuning(versions(8, 8))).await;
+    let call = nodes[1].cluster.call(nodes[0].id(), service_name("mail"), Call::Leaving, TIMEOUT);
+    let error = call.await.unwrap_err();
+    assert!(matches!(error, RequestError::Unspoken { version: 8, .. }), "{error}");
     harness::stop(&nodes).await;
 }

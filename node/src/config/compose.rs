@@ -65,7 +65,6 @@ mod tests {
         assert!(spec.check().unwrap_err().contains("not among"));
         spec.options.compose = true;
         spec.check().unwrap();
-        assert!(spec.check_readable(sustain_proto::CapabilitySet::default()).is_err());
         assert_eq!(machine_of(&spec.resolve()).forwards[0].guest_port, 1021);
         let listen = "0.0.0.0:80".parse().unwrap();
         spec.service.forwards.push(ForwardConfig { listen, guest_port: STATUS_PORT, refusal: None });

@@ -244,14 +244,6 @@ mod tests {
         assert!(crate::config::load::check_service(&in_file).unwrap_err().contains("service create"));
     }
 
-    #[test]
-    fn hostnames_need_their_capability() {
-        use sustain_proto::{Capability, CapabilitySet};
-        let spec = spec(&[80], "hostnames = ['a']").unwrap();
-        assert!(spec.check_readable(CapabilitySet::default()).is_err());
-        assert!(spec.check_readable([Capability::Hostnames].into_iter().collect()).is_ok());
-    }
-
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 

@@ -1,7 +1,5 @@
 //! The network of a service: how its clients reach it, and what it can reach.
 
-use sustain_proto::StoreFormat;
-use sustain_store::Capabilities;
 use sustain_vmdriver::MacAddress;
 
 use super::ResolvedService;
@@ -12,17 +10,9 @@ pub(crate) enum Network {
     /// The programs of the command driver listen on this host.
     Host,
     /// A VM has a network of its own, which clients enter through forwards.
-    Private { gateway: GatewayUse, egress: Egress },
+    Private { egress: Egress },
     /// A VM is a machine on the nodes' LAN. It has no interface on a node that has not consented to that.
     Lan { mac: MacAddress, interface: Option<String> },
-}
-
-/// When a VM with a private network has a gateway. Nodes before wire version 5 cannot restore the snapshots of such a
-/// VM, so either the service's settings or the store's format must rule those nodes out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GatewayUse {
-    Always,
-    IfFormatAllows,
 }
 
 /// Whether a VM with a private network may open connections.
@@ -33,13 +23,9 @@ pub(crate) enum Egress {
 }
 
 impl Network {
-    /// Whether a VM that starts now may have a gateway.
-    pub(crate) fn may_have_gateway(&self, format: StoreFormat) -> bool {
-        match self {
-            Self::Host => false,
-            Self::Private { gateway: GatewayUse::IfFormatAllows, .. } => !format.admits_wire_version_4(),
-            Self::Private { gateway: GatewayUse::Always, .. } | Self::Lan { .. } => true,
-        }
+    /// Whether the service is a VM, and so may have a gateway.
+    pub(crate) const fn may_have_gateway(&self) -> bool {
+        !matches!(self, Self::Host)
     }
 
     /// Whether the guest opens connections through its host, for which a node must consent.
@@ -72,7 +58,7 @@ impl Network {
     pub(crate) const fn isolated(&self) -> Self {
         match self {
             Self::Host => Self::Host,
-            Self::Private { gateway, .. } => Self::Private { gateway: *gateway, egress: Egress::Closed },
+            Self::Private { .. } => Self::Private { egress: Egress::Closed },
             Self::Lan { mac, .. } => Self::Lan { mac: *mac, interface: None },
         }
     }
@@ -93,11 +79,6 @@ impl ResolvedService {
         if let Some(mac) = self.lan_mac {
             return Network::Lan { mac, interface: self.lan_interface.clone() };
         }
-        let rules_out_old_nodes =
-            self.needs_gateway() || self.durability.has_log() || self.is_self_contained();
-        Network::Private {
-            gateway: if rules_out_old_nodes { GatewayUse::Always } else { GatewayUse::IfFormatAllows },
-            egress: if vm.outbound { Egress::Open } else { Egress::Closed },
-        }
+        Network::Private { egress: if vm.outbound { Egress::Open } else { Egress::Closed } }
     }
 }

@@ -200,8 +200,7 @@ impl Handler for NodeHandler {
 
     fn call(&self, from: NodeId, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         match call {
-            Call::StoreFormat(theirs) => Box::pin(format::answer(self.store.clone(), theirs)),
-            Call::LogFormat(theirs) => Box::pin(capabilities::answer_log_format(self.store.clone(), theirs)),
+            Call::StoreFormat(_) => Box::pin(format::answer(self.store.clone())),
             Call::Capabilities(theirs) => Box::pin(capabilities::answer(self.store.clone(), theirs)),
             Call::CpuModel { .. } if self.secret_file.is_none() => Box::pin(ready(Reply::NoService)),
             Call::CpuModel { is_emulated } => Box::pin(common_cpu::answer(service, is_emulated)),
@@ -235,7 +234,7 @@ impl Handler for NodeHandler {
         if reach.is_some_and(|ports| !ports.tcp.contains(&guest_port.get())) {
             return Box::pin(incoming.refuse("the port is not open to this public entry node"));
         }
-        // A node with wire version 4 sends no header, so its client could send a forged one.
+        // A plain `Connect` has no address for the header, so its client could send a forged one.
         if settings.proxy_protocol.contains(&guest_port)
             && incoming.address().is_none()
             && !incoming.is_probe()

@@ -22,7 +22,7 @@ pub(super) async fn start(
     let socket = bind(listen, config.listen.is_some())
         .map_err(|source| StartError::Listen { address: listen, source })?;
     if is_placeholder(own.address.ip()) {
-        // The roster holds an IP address, which is all that a peer with wire version 4 uses.
+        // The roster holds an IP address.
         details.address = first_ip(&paths.addresses).await.unwrap_or(own.address);
     }
     let others = config.nodes.iter().filter(|entry| entry.id != own.id);

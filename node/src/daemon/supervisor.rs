@@ -52,14 +52,8 @@ pub(super) struct Supervisor {
     hosts_checked: Instant,
 }
 
-fn client_limit(
-    node: &Resources,
-    descriptors: u64,
-    services: usize,
-    wanted: &Wanted,
-    is_plain: bool,
-) -> usize {
-    let has_gateway = !is_plain && wanted.settings.network().may_have_gateway(node.store.format());
+fn client_limit(descriptors: u64, services: usize, wanted: &Wanted, is_plain: bool) -> usize {
+    let has_gateway = !is_plain && wanted.settings.network().may_have_gateway();
     clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections)
 }
 
@@ -108,7 +102,7 @@ impl Supervisor {
     pub(super) async fn start(&mut self, wanted: Wanted, reserved: Reserved) -> std::io::Result<()> {
         let name = wanted.settings.name.clone();
         let services = self.node.config.services.len().max(self.instances.len() + 1);
-        let limit = client_limit(&self.node, self.service_descriptors(), services, &wanted, false);
+        let limit = client_limit(self.service_descriptors(), services, &wanted, false);
         let (instance, ended) = Instance::start(&self.node, wanted, reserved, limit).await?;
         let entry = instance.wanted.entry(&instance.handle);
         self.ends.insert(name.clone(), ended);
@@ -191,7 +185,7 @@ impl Supervisor {
                 entry.ports.update(&wanted, Vec::new()).await;
                 entry.wanted = wanted;
             } else {
-                let limit = client_limit(&self.node, self.service_descriptors(), services, &wanted, false);
+                let limit = client_limit(self.service_descriptors(), services, &wanted, false);
                 self.public.insert(name, PublicEntry::start(&self.node, wanted, limit).await);
             }
         }
@@ -276,8 +270,7 @@ impl Supervisor {
             if ports.problems().next().is_some() {
                 ports.update(wanted, Vec::new()).await;
             }
-            let limit =
-                client_limit(&self.node, descriptors, services, wanted, ports.handle.entry().is_plain());
+            let limit = client_limit(descriptors, services, wanted, ports.handle.entry().is_plain());
             if let Some(what) = clients.check(limit) {
                 self.node.report(&wanted.settings.name, what);
             }

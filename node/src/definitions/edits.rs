@@ -72,8 +72,6 @@ pub enum MemberState {
     Behind,
     /// It does not answer.
     Unreachable,
-    /// It runs a version without service definitions.
-    Unsupported,
 }
 
 /// The members, each with its report if it answered.
@@ -217,7 +215,6 @@ impl Definitions {
             };
             state = match &answer {
                 Ok(report) => self.state_of(name, report),
-                Err(error) if error.is_unsupported() => MemberState::Unsupported,
                 Err(SyncError::Request(_)) => MemberState::Unreachable,
                 Err(_) => MemberState::Behind,
             };

@@ -79,7 +79,7 @@ pub(super) struct PeerState {
     pub(super) cursor: Cursor,
     /// Whether this node has pulled from it, or has found that it has nothing to offer.
     pub(super) is_heard: bool,
-    /// Whether it cannot store this cluster's definitions: it runs an older version, or has another cluster secret.
+    /// Whether it cannot store this cluster's definitions, because it has another cluster secret.
     pub(super) is_stranger: bool,
     /// Whether it has said that it has no cluster secret.
     pub(super) lacks_secret: bool,

@@ -31,13 +31,6 @@ pub(super) enum SyncError {
     Local(#[from] DefinitionError),
 }
 
-impl SyncError {
-    /// Whether the peer runs a version without definitions.
-    pub(super) const fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Request(RequestError::Unspoken { .. }))
-    }
-}
-
 impl Definitions {
     /// Starts the background work, which ends with `cancel`.
     pub(crate) fn start(&self, cluster: &Cluster, tasks: &TaskTracker, cancel: &CancellationToken) {
@@ -160,7 +153,6 @@ impl Definitions {
         match self.exchange(cluster, peer).await {
             Ok(()) if self.unshared(peer).is_empty() => return,
             Ok(()) => {}
-            Err(error) if error.is_unsupported() => {}
             Err(error) => {
                 let is_local = matches!(error, SyncError::Local(_));
                 let (peer_id, error) = (peer.short(), error_chain(&error));
@@ -178,13 +170,7 @@ impl Definitions {
 
     /// Pulls from a peer, and has it pull in turn. On success, both have everything that either had.
     pub(super) async fn exchange(&self, cluster: &Cluster, peer: NodeId) -> Result<(), SyncError> {
-        let pulled = self.pull(cluster, peer).await;
-        if pulled.as_ref().is_err_and(SyncError::is_unsupported) {
-            let mut known = self.0.known.lock();
-            let state = known.peers.entry(peer).or_default();
-            (state.is_heard, state.is_stranger) = (true, true);
-        }
-        let theirs = pulled?;
+        let theirs = self.pull(cluster, peer).await?;
         let mut outcome = Ok(());
         if theirs != self.0.known.lock().ledger.digest() {
             outcome = ask(cluster, peer, &Request::Pull).await.map(drop);

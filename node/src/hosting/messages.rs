@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sustain_base::error_chain;
-use sustain_gossip::{Cluster, Ports, RequestError};
+use sustain_gossip::{Cluster, Ports};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -188,7 +188,6 @@ async fn call(cluster: &Cluster, node: NodeId, question: &Question) -> Result<An
         Ok(Reply::NoService) => Ok(Answer::Untrusted),
         Ok(Reply::Refused(why)) => Err(why),
         Ok(_) => Err("its reply is invalid".to_owned()),
-        Err(RequestError::Unspoken { .. }) => Err("it runs an older version".to_owned()),
         Err(error) => Err(error_chain(&error)),
     }
 }

@@ -14,7 +14,7 @@ use crate::ops::upkeep;
 pub struct UpgradeCall {
     /// Checks and reports without changing anything.
     pub dry_run: bool,
-    /// Also moves a cluster to log format 2, if every member supports that. Earlier releases refuse this field.
+    /// Also enables the capabilities that every member supports.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub logs: bool,
     /// The names of members without the cluster's secret to restrict.
@@ -45,10 +45,10 @@ pub struct UpgradeOutput {
     pub nodes: Vec<NodeUpgrade>,
     /// The format of the cluster's checkpoint logs now. None for a standalone store.
     pub log_format: Option<u16>,
-    /// The members that keep the logs in format 1, because they run an older release or do not respond.
+    /// Always empty. Programs that read it keep working.
     #[serde(default)]
     pub log_format_awaits: Vec<String>,
-    /// The capabilities beyond log format 2 that the cluster has not enabled, each with the members that it awaits.
+    /// The capabilities that the cluster has not enabled, each with the members that it awaits.
     #[serde(default)]
     pub disabled: std::collections::BTreeMap<String, Vec<String>>,
     /// The weaker defaults of earlier releases that services and members still have, and that nobody has confirmed.
@@ -150,7 +150,7 @@ pub fn upgrade(store: &Store, call: &UpgradeCall, progress: &dyn Progress) -> Re
 }
 
 /// Switches the store to format 2.
-pub(crate) fn switch(store: &Store) -> Result<(), Failure> {
+fn switch(store: &Store) -> Result<(), Failure> {
     store.upgrade().map_err(|fault| {
         let failure = Failure::of(&fault, fault.kind());
         match fault {

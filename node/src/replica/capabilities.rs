@@ -3,33 +3,13 @@
 //! They travel with the [store format](super::format): a node lists them to each peer, and both enable what either has
 //! enabled. Enabling one ends downgrades, so a cluster begins with it or gets it from `snapctl upgrade`.
 
-use sustain_gossip::{Cluster, RequestError};
+use sustain_gossip::Cluster;
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{Capability, CapabilityReport, CapabilitySet, NodeId, ServiceName};
 use sustain_store::Store;
 use tokio::task::JoinSet;
 
 use crate::limits;
-
-/// The newest format that the checkpoint logs in this store may have.
-pub(crate) fn newest_log_format(store: &Store) -> u16 {
-    if store.capabilities().has(Capability::LogFormat3) { 3 } else { log_format(store) }
-}
-
-/// The log format that wire version 6 and the record of the store's format name. Later ones are capabilities.
-pub(crate) fn log_format(store: &Store) -> u16 {
-    if store.capabilities().has(Capability::Copies) { 2 } else { 1 }
-}
-
-/// The capabilities for which a log format stands in wire version 6, and in the record of the store's format.
-pub(crate) fn of_log_format(format: u16) -> CapabilitySet {
-    if format >= 2 { CapabilitySet::of_version_6() } else { CapabilitySet::default() }
-}
-
-/// The names of the capabilities in a set for which no log format stands.
-pub(crate) fn later_names(set: CapabilitySet) -> Vec<String> {
-    set.without(CapabilitySet::of_version_6()).names()
-}
 
 /// Enables capabilities. A failure is logged, and the next exchange tries again.
 pub(crate) fn adopt_blocking(store: &Store, enabled: CapabilitySet) {
@@ -56,24 +36,11 @@ pub(crate) async fn answer(store: Store, theirs: CapabilityReport) -> Reply {
     Reply::Capabilities(report(&store))
 }
 
-/// Answers a peer of wire version 6, which has told its log format.
-pub(crate) async fn answer_log_format(store: Store, theirs: u16) -> Reply {
-    adopt(&store, of_log_format(theirs)).await;
-    Reply::LogFormat(log_format(&store))
-}
-
 async fn ask(cluster: &Cluster, store: &Store, peer: NodeId) -> Option<CapabilityReport> {
     let ignored = ServiceName::new("upgrade").ok()?;
-    let call = |call: Call| cluster.call(peer, ignored.clone(), call, limits::FORMAT_CALL_TIMEOUT);
-    let reply = match call(Call::Capabilities(report(store))).await {
-        Err(RequestError::Unspoken { .. }) => call(Call::LogFormat(log_format(store))).await,
-        reply => reply,
-    };
-    match reply.ok()? {
-        Reply::Capabilities(report) => Some(report),
-        Reply::LogFormat(format) => {
-            Some(CapabilityReport::new(CapabilitySet::of_version_6(), of_log_format(format)))
-        }
+    let call = Call::Capabilities(report(store));
+    match cluster.call(peer, ignored, call, limits::FORMAT_CALL_TIMEOUT).await {
+        Ok(Reply::Capabilities(report)) => Some(report),
         _ => None,
     }
 }

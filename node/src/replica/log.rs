@@ -16,7 +16,7 @@ use sustain_log::{
     Approach, LogFile, Position, Reply, Request, ToReplica, UnsavedTail, decode, encode, packs_folder,
 };
 use sustain_proto::wire::{self, SnapshotSummary};
-use sustain_proto::{Capability, Held, NodeId, PackId, ServiceName};
+use sustain_proto::{Held, NodeId, PackId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -283,9 +283,7 @@ impl LogReplicas {
         let is_append = matches!(request, Request::Append { .. });
         held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
         let (held, _) = held.get_or_insert_with(|| (self.complete_snapshots(service), Instant::now()));
-        if self.store.capabilities().has(Capability::LogFormat3) {
-            file.allow_segments();
-        }
+        file.allow_segments();
         let tail = match file.displaced_tail(request, held) {
             Ok(tail) => tail,
             Err(error) => return Ok(Some(Reply::Failed(format!("it cannot use its log: {error}")))),

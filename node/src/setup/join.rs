@@ -13,12 +13,12 @@ use sustain_gossip::NodeKey;
 use sustain_gossip::membership::Roster;
 use sustain_proto::address::Address;
 use sustain_proto::join::Welcome;
-use sustain_proto::{Details, NodeId};
+use sustain_proto::{CapabilitySet, Details, NodeId};
 use sustain_store::{Secret, Secrets};
 
 use super::plan::HEADER;
 use crate::config::{Config, NodeConfig, SecretError, save_secrets};
-use crate::replica::format::{Record, RecordFile};
+use crate::replica::format::RecordFile;
 
 /// Why a new node's directory cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -160,7 +160,7 @@ impl NewNode {
         save_secrets(&path, &Secrets::one(Secret::generate().map_err(SecretError::from)?))?;
         let record = RecordFile::beside(&self.directory.join("node.key"));
         let failed = |source| JoinedError::Write { path: record.path().to_owned(), source };
-        record.write(&Record::upgraded()).map_err(failed)?;
+        record.write(CapabilitySet::all()).map_err(failed)?;
         let Details { name, address, domain, priority } = details;
         let own = NodeConfig { name: name.clone(), id: self.key.node_id(), address, priority, domain };
         self.write_config(Config {

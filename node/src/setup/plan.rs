@@ -7,14 +7,14 @@ use std::{fs, io};
 
 use sustain_base::check_links;
 use sustain_gossip::NodeKey;
-use sustain_proto::ServiceName;
+use sustain_proto::{CapabilitySet, ServiceName};
 use sustain_store::{Secret, Secrets};
 
 use crate::config::service::default_service;
 use crate::config::{
     Config, Duration, ForwardConfig, NodeConfig, SecretError, ServiceConfig, VmConfig, save_secrets,
 };
-use crate::replica::format::{Record, RecordFile};
+use crate::replica::format::RecordFile;
 
 /// The most nodes in a plan. Above a few hundred, the full mesh of heartbeats costs more than it gives.
 pub const NODES_MAX: usize = 255;
@@ -118,7 +118,7 @@ impl ClusterPlan {
             save_secrets(&directory.join("cluster.secret"), &secret)?;
             let record = RecordFile::beside(&directory.join("node.key"));
             let failed = |source| PlanError::Write { path: record.path().to_owned(), source };
-            record.write(&Record::upgraded()).map_err(failed)?;
+            record.write(CapabilitySet::all()).map_err(failed)?;
             let config = self.config(&nodes, number);
             let path = directory.join("config.toml");
             let text = format!("{HEADER}{}", toml::to_string(&config)?);

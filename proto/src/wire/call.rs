@@ -57,7 +57,7 @@ pub enum Call {
         /// The client's address.
         address: SocketAddr,
     },
-    /// Tells the format of the sender's checkpoint logs, which the node adopts if it is newer. The service is ignored.
+    /// No longer sent. It keeps the numbers of the variants that follow.
     LogFormat(u16),
     /// Lists the sender's capabilities. The node enables those that the sender has enabled. The service is ignored.
     Capabilities(CapabilityReport),
@@ -89,25 +89,12 @@ pub struct InputPart {
 }
 
 impl Call {
-    /// The wire version that introduced the call. It is not sent to older peers.
+    /// The first supported wire version that has the call. It is not sent to older peers.
     #[must_use]
     pub const fn since(&self) -> u16 {
-        // The match is exhaustive, so that a new variant must declare its version.
         match self {
-            Self::View(_)
-            | Self::Arbitrate(_)
-            | Self::Resolve { .. }
-            | Self::Probe { .. }
-            | Self::Control(_)
-            | Self::Describe
-            | Self::StoreFormat(_)
-            | Self::Log
-            | Self::Tunnel { .. }
-            | Self::Client { .. } => 5,
-            Self::LogFormat(_) => 6,
-            Self::Capabilities(_) | Self::CpuModel { .. } | Self::Hosting(_) => 7,
-            Self::AnnotatedView(_) | Self::Input(_) => 8,
             Self::Leaving => 9,
+            _ => super::WIRE_VERSION_MIN,
         }
     }
 }
@@ -144,7 +131,7 @@ pub enum Reply {
     StoreFormat(crate::StoreFormat),
     /// To `StoreFormat`: the node's store has format 1, but only until all members are known to be new as well.
     NewStore,
-    /// To `LogFormat`: the format of the node's checkpoint logs afterwards.
+    /// No longer sent. It keeps the numbers of the variants that follow.
     LogFormat(u16),
     /// To `Capabilities`: the node's capabilities afterwards.
     Capabilities(CapabilityReport),
@@ -190,13 +177,12 @@ impl AnyRequest {
         }
     }
 
-    /// The first wire version that has it.
+    /// The first supported wire version that has it.
     #[must_use]
     pub const fn since(&self) -> u16 {
         match self {
-            Self::Request(request) => request.since(),
             Self::Call(_, call) => call.since(),
-            Self::Definitions(_) => 5,
+            Self::Request(_) | Self::Definitions(_) => super::WIRE_VERSION_MIN,
         }
     }
 

@@ -5,43 +5,35 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::version::WIRE_VERSION_MIN;
 use crate::bounded;
 
 /// The most names in one list of a [`CapabilityReport`].
 const NAMES_MAX: usize = 256;
 
-/// A feature that older releases lack.
+/// The capabilities of release 0.4 that this build always uses. A node of that release must be told to enable them.
+const BASELINE: [&str; 14] = [
+    "copies",
+    "witness",
+    "hostnames",
+    "lan",
+    "containers",
+    "updates",
+    "auto-reboot",
+    "many-forwards",
+    "scsi-drive",
+    "disk-mode",
+    "lan-health",
+    "common-cpu",
+    "public-entry",
+    "log-format-3",
+];
+
+/// A feature that a store uses only once it is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
-    /// A checkpoint may encode a page as a copy of another. This is log format 2.
-    Copies,
-    /// A member may be a witness.
-    Witness,
-    /// Services may share a port by host name.
-    Hostnames,
-    /// A guest may have its own address on the LAN.
-    Lan,
-    /// A service may be a Compose application.
-    Containers,
-    /// A guest may be updated, or get a new cloud-init seed.
-    Updates,
-    /// A dead guest may be rebooted.
-    AutoReboot,
-    /// A service may have more than 64 forwards per protocol, or several for one guest port.
-    ManyForwards,
-    /// A UEFI guest may have its optical drive on SCSI.
-    ScsiDrive,
-    /// A service may have disk mode, whose snapshots and checkpoints lack the memory of a running guest.
-    DiskMode,
-    /// A guest on the LAN may have a probe, or be a Compose application.
-    LanHealth,
-    /// A guest may have the CPU model that all nodes have in common.
-    CommonCpu,
-    /// A witness may be restricted to passing clients to some ports.
-    PublicEntry,
-    /// A log's file consists of segments, and a cut may list zeroed ranges and sealed chunks.
-    LogFormat3,
-    /// A key change may proceed in steps, between which a base has packs under several keys.
+    /// A key change may proceed in steps, between which a base has packs under several keys. Every node enables this. A
+    /// standalone store does not, because nothing would take the further steps.
     KeySteps,
     /// A snapshot may have markers in the place of lost sectors.
     LostChunks,
@@ -49,43 +41,12 @@ pub enum Capability {
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 16] = [
-        Self::Copies,
-        Self::Witness,
-        Self::Hostnames,
-        Self::Lan,
-        Self::Containers,
-        Self::Updates,
-        Self::AutoReboot,
-        Self::ManyForwards,
-        Self::ScsiDrive,
-        Self::DiskMode,
-        Self::LanHealth,
-        Self::CommonCpu,
-        Self::PublicEntry,
-        Self::LogFormat3,
-        Self::KeySteps,
-        Self::LostChunks,
-    ];
+    pub const ALL: [Self; 2] = [Self::KeySteps, Self::LostChunks];
 
     /// The name in a [`CapabilityReport`]. It never changes.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Copies => "copies",
-            Self::Witness => "witness",
-            Self::Hostnames => "hostnames",
-            Self::Lan => "lan",
-            Self::Containers => "containers",
-            Self::Updates => "updates",
-            Self::AutoReboot => "auto-reboot",
-            Self::ManyForwards => "many-forwards",
-            Self::ScsiDrive => "scsi-drive",
-            Self::DiskMode => "disk-mode",
-            Self::LanHealth => "lan-health",
-            Self::CommonCpu => "common-cpu",
-            Self::PublicEntry => "public-entry",
-            Self::LogFormat3 => "log-format-3",
             Self::KeySteps => "key-steps",
             Self::LostChunks => "lost-chunks",
         }
@@ -95,17 +56,7 @@ impl Capability {
     #[must_use]
     pub const fn since(self) -> u16 {
         match self {
-            Self::Copies
-            | Self::Witness
-            | Self::Hostnames
-            | Self::Lan
-            | Self::Containers
-            | Self::Updates
-            | Self::AutoReboot
-            | Self::ManyForwards
-            | Self::ScsiDrive => 6,
-            Self::DiskMode | Self::LanHealth | Self::CommonCpu | Self::PublicEntry => 7,
-            Self::LogFormat3 | Self::KeySteps => 8,
+            Self::KeySteps => 8,
             Self::LostChunks => 9,
         }
     }
@@ -122,10 +73,10 @@ impl CapabilitySet {
         Capability::ALL.into_iter().collect()
     }
 
-    /// The capabilities that a node of wire version 6 supports. It enables them together, as log format 2.
+    /// The capabilities that every node which can connect supports.
     #[must_use]
-    pub fn of_version_6() -> Self {
-        Capability::ALL.into_iter().filter(|capability| capability.since() <= 6).collect()
+    pub fn baseline() -> Self {
+        Capability::ALL.into_iter().filter(|capability| capability.since() <= WIRE_VERSION_MIN).collect()
     }
 
     /// Whether the set contains the capability.
@@ -190,7 +141,8 @@ impl CapabilityReport {
     /// Creates a report.
     #[must_use]
     pub fn new(supported: CapabilitySet, enabled: CapabilitySet) -> Self {
-        Self { supported: supported.names(), enabled: enabled.names() }
+        let names = |set: CapabilitySet| BASELINE.map(str::to_owned).into_iter().chain(set.names()).collect();
+        Self { supported: names(supported), enabled: names(enabled) }
     }
 
     /// The capabilities that both the sender and this build support.
@@ -221,7 +173,8 @@ mod tests {
 
     #[test]
     fn the_names_of_a_later_release_are_ignored() {
-        let report = CapabilityReport { supported: vec!["later".into(), "lan".into()], enabled: Vec::new() };
-        assert_eq!(report.supported().iter().collect::<Vec<_>>(), [Capability::Lan]);
+        let report =
+            CapabilityReport { supported: vec!["later".into(), "key-steps".into()], enabled: Vec::new() };
+        assert_eq!(report.supported().iter().collect::<Vec<_>>(), [Capability::KeySteps]);
     }
 }

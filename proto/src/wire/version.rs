@@ -1,19 +1,16 @@
 //! Wire version negotiation.
 //!
-//! A node supports the versions of all releases. The ALPN protocol name of a connection carries the lane
-//! and the version, and both ends choose the highest common version. If there is none, they negotiate
+//! A node supports its own version and that of the last release. The ALPN protocol name of a connection carries the
+//! lane and the version, and both ends choose the highest common version. If there is none, they negotiate
 //! [`VERSIONS_ALPN`], on which each only reports its supported versions.
 
-use super::{Lane, Message, Request};
+use super::Lane;
 
 /// The newest wire version that this build supports. `docs/reference/wire.md` says when to raise it.
 pub const WIRE_VERSION: u16 = 9;
 
-/// The oldest wire version that this build supports: that of the first release.
-pub const WIRE_VERSION_MIN: u16 = 4;
-
-/// The first released version. Every later version includes its messages.
-const FIRST: u16 = 3;
+/// The oldest wire version that this build supports: that of the last release.
+pub const WIRE_VERSION_MIN: u16 = 8;
 
 /// The protocol name negotiated when two nodes have no common version. It never changes.
 pub const VERSIONS_ALPN: &[u8] = b"sustain-versions";
@@ -32,15 +29,10 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Creates an inclusive range; `None` if it is empty, or has over two versions of which this build lacks one.
+    /// Creates an inclusive range; `None` if it is empty, or has over two versions.
     #[must_use]
     pub const fn new(least: u16, greatest: u16) -> Option<Self> {
-        let is_own = least >= WIRE_VERSION_MIN && greatest <= WIRE_VERSION;
-        if least <= greatest && (is_own || greatest - least <= 1) {
-            Some(Self { least, greatest })
-        } else {
-            None
-        }
+        if least <= greatest && greatest - least <= 1 { Some(Self { least, greatest }) } else { None }
     }
 
     /// The lowest version.
@@ -84,7 +76,13 @@ impl Versions {
     /// Describes a version mismatch with `other` for this node's operator.
     #[must_use]
     pub fn mismatch(self, other: Self) -> String {
-        let advice = if other.greatest < self.least { "upgrade it first" } else { "upgrade this one" };
+        let advice = if other.greatest < WIRE_VERSION_MIN {
+            "upgrade it first, to release 0.4 or later"
+        } else if other.greatest < self.least {
+            "upgrade it first"
+        } else {
+            "upgrade this one"
+        };
         format!("speaks {other}, this node {self}; {advice}")
     }
 }
@@ -130,46 +128,6 @@ impl Lane {
     }
 }
 
-// The matches are exhaustive, so that a new variant must declare its version.
-impl Message {
-    /// The wire version that introduced the message. It is not sent to older peers.
-    #[must_use]
-    pub const fn since(&self) -> u16 {
-        match self {
-            Self::Probe { .. } | Self::ProbeReply { .. } | Self::Heartbeat(_) | Self::Roster { .. } => FIRST,
-            Self::Copy { .. } => 4,
-        }
-    }
-}
-
-impl Request {
-    /// The wire version that introduced the request. It is not sent to older peers.
-    #[must_use]
-    pub const fn since(&self) -> u16 {
-        match self {
-            Self::Poll { .. }
-            | Self::Claim { .. }
-            | Self::Snapshots { .. }
-            | Self::GetManifest { .. }
-            | Self::HavePacks { .. }
-            | Self::GetPack { .. }
-            | Self::Connect { .. }
-            | Self::GetGroups { .. }
-            | Self::GetRanges { .. }
-            | Self::Roster { .. }
-            | Self::Ask(_)
-            | Self::HaveFragments { .. }
-            | Self::GetSheets { .. } => FIRST,
-            Self::Favour { .. }
-            | Self::Move { .. }
-            | Self::Forks { .. }
-            | Self::Mark { .. }
-            | Self::Copy { .. }
-            | Self::Renamed { .. } => 4,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -186,7 +144,7 @@ mod tests {
         assert_eq!(versions(2, 3).common(versions(4, 5)), None);
         assert!(Versions::new(3, 5).is_none() && Versions::new(4, 3).is_none());
         assert_eq!(Versions::new(WIRE_VERSION_MIN, WIRE_VERSION), Some(Versions::default()));
-        assert_eq!(Versions::default().since(5), Some(versions(5, WIRE_VERSION)));
+        assert_eq!(Versions::default().since(9), Some(versions(9, WIRE_VERSION)));
     }
 
     #[test]
@@ -216,10 +174,11 @@ mod tests {
 
     #[test]
     fn mismatch_says_which_node_to_upgrade() {
-        let (old, new) = (versions(2, 2), versions(3, 4));
+        let (old, new) = (versions(8, 8), versions(9, 10));
         let expected =
-            "speaks version 2 of the wire, this node versions 3 and 4 of the wire; upgrade it first";
+            "speaks version 8 of the wire, this node versions 9 and 10 of the wire; upgrade it first";
         assert_eq!(new.mismatch(old), expected);
+        assert!(new.mismatch(Versions::from_text(b"4-7").unwrap()).ends_with("to release 0.4 or later"));
         assert!(old.mismatch(new).ends_with("upgrade this one"));
         for each in [old, new] {
             assert_eq!(Versions::from_text(each.to_text().as_bytes()), Some(each));

@@ -9,8 +9,8 @@ use sustain_proto::wire::{
     Readiness, Reply, Resolution, RunRecord, SharedPin, SnapshotSummary, View,
 };
 use sustain_proto::{
-    FRAME_HEADER_BYTES, Held, NodeId, PinName, SnapshotId, StoreFormat, Term, TermOrigin, decode_frame,
-    encode_frame,
+    CapabilityReport, CapabilitySet, FRAME_HEADER_BYTES, Held, NodeId, PinName, SnapshotId, StoreFormat,
+    Term, TermOrigin, decode_frame, encode_frame,
 };
 
 use crate::frozen;
@@ -114,7 +114,6 @@ fn calls_are_frozen() {
     requests.extend(calls.map(|call| AnyRequest::Call("mail".parse().unwrap(), call)));
     let decode = |frame: &[u8]| AnyRequest::decode(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
     frozen::assert_values("call", &requests, |request| request.encode().unwrap(), decode);
-    assert!(requests.iter().all(|request| request.since() == 5));
 }
 
 #[test]
@@ -140,26 +139,26 @@ fn replies_are_frozen() {
 #[test]
 fn the_exchange_of_log_formats_is_frozen() {
     let request = AnyRequest::Call("upgrade".parse().unwrap(), Call::LogFormat(2));
-    assert_eq!(request.since(), 6);
     let frames = [request.encode().unwrap(), encode_frame(&Reply::LogFormat(2), BYTES_MAX).unwrap()];
     frozen::assert_bytes("log-format", &frames);
 }
 
 #[test]
 fn the_exchange_of_capabilities_is_frozen() {
-    use sustain_proto::{Capability, CapabilityReport, CapabilitySet};
-    let report =
-        CapabilityReport::new(CapabilitySet::of_version_6(), [Capability::Lan].into_iter().collect());
+    let report = CapabilityReport::new(CapabilitySet::all(), CapabilitySet::default());
     let request = AnyRequest::Call("upgrade".parse().unwrap(), Call::Capabilities(report.clone()));
-    assert_eq!(request.since(), 7);
     let frames = [request.encode().unwrap(), encode_frame(&Reply::Capabilities(report), BYTES_MAX).unwrap()];
-    frozen::assert_bytes("capabilities", &frames);
+    let samples = frozen::samples("capabilities", &frames);
+    let request = AnyRequest::decode(&samples[0][FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
+    assert!(matches!(request, AnyRequest::Call(_, Call::Capabilities(_))));
+    assert_eq!(request.encode().unwrap(), samples[0]);
+    let reply: Reply = decode_frame(&samples[1][FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
+    assert!(matches!(reply, Reply::Capabilities(_)));
 }
 
 #[test]
 fn the_request_for_a_cpu_model_is_frozen() {
     let request = AnyRequest::Call("web".parse().unwrap(), Call::CpuModel { is_emulated: true });
-    assert_eq!(request.since(), 7);
     let reply = Reply::CpuModel("common-intel-6.85.4-1ff".to_owned());
     frozen::assert_bytes("cpu-model", &[request.encode().unwrap(), encode_frame(&reply, BYTES_MAX).unwrap()]);
 }
@@ -167,17 +166,8 @@ fn the_request_for_a_cpu_model_is_frozen() {
 #[test]
 fn the_question_about_a_host_is_frozen() {
     let request = AnyRequest::Call("hosting".parse().unwrap(), Call::Hosting(vec![1]));
-    assert_eq!(request.since(), 7);
     let reply = encode_frame(&Reply::Hosting(vec![2]), BYTES_MAX).unwrap();
     frozen::assert_bytes("hosting", &[request.encode().unwrap(), reply]);
-}
-
-#[test]
-fn the_capabilities_of_version_7_are_frozen() {
-    use sustain_proto::Capability;
-    let added = Capability::ALL.into_iter().filter(|capability| capability.since() == 7);
-    let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
-    frozen::assert_bytes("capability-7", &names);
 }
 
 #[test]
@@ -195,11 +185,12 @@ fn the_calls_of_version_8_are_frozen() {
 }
 
 #[test]
-fn the_capabilities_of_version_8_are_frozen() {
-    use sustain_proto::Capability;
-    let added = Capability::ALL.into_iter().filter(|capability| capability.since() == 8);
-    let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
-    frozen::assert_bytes("capability-8", &names);
+fn a_node_of_release_0_4_is_told_to_enable_all_that_it_has() {
+    let report = serde_json::json!(CapabilityReport::new(CapabilitySet::all(), CapabilitySet::baseline()));
+    let name = |name: &serde_json::Value| name.as_str().unwrap().as_bytes().to_vec();
+    let names: Vec<_> = report["enabled"].as_array().unwrap().iter().map(name).collect();
+    frozen::assert_bytes("capability-7", &names[9..13]);
+    frozen::assert_bytes("capability-8", &names[13..]);
 }
 
 #[test]

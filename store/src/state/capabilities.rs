@@ -9,13 +9,9 @@ use sustain_proto::{Capability, CapabilitySet};
 
 use crate::sys::disk::Disk;
 
-/// The file that enables a capability. Those of wire version 6 share the one that release 0.2 reads.
+/// The file that enables a capability.
 fn file_name(capability: Capability) -> String {
-    if CapabilitySet::of_version_6().has(capability) {
-        "log-format-2".to_owned()
-    } else {
-        format!("capability-{}", capability.name())
-    }
+    format!("capability-{}", capability.name())
 }
 
 #[derive(Debug)]
@@ -39,21 +35,20 @@ impl EnabledCapabilities {
     pub(crate) fn enable(&self, capabilities: CapabilitySet) -> io::Result<()> {
         for capability in capabilities.iter() {
             if !self.get().has(capability) {
-                self.create(&file_name(capability))?;
+                self.create(capability)?;
             }
         }
         Ok(())
     }
 
-    /// Creates a file durably, and then enables all capabilities that it stands for.
-    fn create(&self, name: &str) -> io::Result<()> {
-        match self.disk.create(&self.directory.join(name)) {
+    /// Creates a file durably, and then enables its capability.
+    fn create(&self, capability: Capability) -> io::Result<()> {
+        match self.disk.create(&self.directory.join(file_name(capability))) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => self.disk.sync_folder(&self.directory)?,
         }
-        let added = Capability::ALL.into_iter().filter(|capability| file_name(*capability) == name);
         let mut enabled = self.enabled.lock();
-        *enabled = enabled.iter().chain(added).collect();
+        *enabled = enabled.iter().chain([capability]).collect();
         Ok(())
     }
 }
@@ -64,9 +59,7 @@ mod tests {
 
     #[test]
     fn the_names_of_the_files_are_frozen() {
-        assert_eq!(file_name(Capability::Witness), "log-format-2");
-        assert_eq!(file_name(Capability::DiskMode), "capability-disk-mode");
-        assert_eq!(file_name(Capability::LogFormat3), "capability-log-format-3");
+        assert_eq!(file_name(Capability::LostChunks), "capability-lost-chunks");
         assert_eq!(file_name(Capability::KeySteps), "capability-key-steps");
     }
 }

@@ -156,8 +156,8 @@ fn a_key_change_pauses_while_space_is_short_and_rebases_continue() {
 }
 
 #[test]
-fn a_cluster_with_an_earlier_release_gets_no_base_under_two_keys() {
-    let pair = Pair::new(CapabilitySet::of_version_6());
+fn a_standalone_store_gets_no_base_under_two_keys() {
+    let pair = Pair::new(CapabilitySet::default());
     pair.use_keys(1..=2);
     pair.primary.rebase(&service("mail"), None).unwrap();
     assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);

@@ -90,7 +90,6 @@ fn describe_change(KeyChange { service, key, encrypts, members, .. }: &KeyChange
         let reason = match member.state {
             MemberState::Current => continue,
             MemberState::Unreachable => "is unreachable, and gets the key when it returns",
-            MemberState::Unsupported => "runs an older version, and must be upgraded",
             _ => "has not stored the key; see its log",
         };
         text.push_str(&format!("{} {reason}\n", member.name));

@@ -109,29 +109,22 @@ fn import_failure(error: &ImportError) -> Failure {
 /// An upload that a thread feeds.
 pub(super) struct Upload {
     pub(super) bytes_total: u64,
-    sends_holes: bool,
     bytes_sent: AtomicU64,
     error: Mutex<Option<Failure>>,
 }
 
 impl Upload {
-    /// Starts reading. The thread ends when the receiver is dropped. An older daemon needs holes sent as zeros.
+    /// Starts reading. The thread ends when the receiver is dropped.
     pub(super) fn start(
         call: &CreateCall,
         sources: Vec<Source>,
-        sends_holes: bool,
     ) -> Result<(Arc<Self>, mpsc::Receiver<Vec<u8>>), Failure> {
         let failed = |error: &dyn std::fmt::Display| {
             Failure::new(exit::FAILURE, format!("cannot start the upload: {error}"))
         };
         let call = serde_json::to_vec(call).map_err(|error| failed(&error))?;
         let bytes_total = sources.iter().map(|source| source.bytes).sum();
-        let upload = Arc::new(Self {
-            bytes_total,
-            sends_holes,
-            bytes_sent: AtomicU64::new(0),
-            error: Mutex::default(),
-        });
+        let upload = Arc::new(Self { bytes_total, bytes_sent: AtomicU64::new(0), error: Mutex::default() });
         let ((parts, receiver), shared) = (mpsc::channel(PARTS_QUEUED), upload.clone());
         let mut sources = std::iter::once(Source::built(PathBuf::new(), call)).chain(sources);
         let feed = move || sources.all(|source| shared.send(source, &parts));
@@ -144,7 +137,7 @@ impl Upload {
         let mut part = Vec::new();
         loop {
             part.clear();
-            let hole = if self.sends_holes { source.skip_hole() } else { Ok(0) };
+            let hole = source.skip_hole();
             let read = hole
                 .and_then(|hole| (&mut source.reader).take(PART_BYTES).read_to_end(&mut part).map(|_| hole));
             let hole = match read {
@@ -194,8 +187,7 @@ mod tests {
         let data = vec![7; PART_BYTES as usize];
         image.as_file().write_all_at(&data, 1 << 30).unwrap();
         let source = open_file(BootFile::Disk, image.path().to_owned()).unwrap();
-        let upload =
-            Upload { bytes_total: 1 << 40, sends_holes: true, bytes_sent: 0.into(), error: Mutex::default() };
+        let upload = Upload { bytes_total: 1 << 40, bytes_sent: 0.into(), error: Mutex::default() };
         let (parts, mut receiver) = mpsc::channel(1);
         let sender = std::thread::spawn(move || upload.send(source, &parts).then(|| upload.bytes_sent()));
         let rest = (1 << 40) - (1 << 30) - PART_BYTES;

@@ -107,7 +107,6 @@ pub(super) fn describe_members(changed: &Changed) -> String {
         let state = match member.state {
             MemberState::Current => return None,
             MemberState::Unreachable => "is unreachable, and follows when it returns",
-            MemberState::Unsupported => "runs an older version, and follows when it is upgraded",
             _ => "has not finished applying this yet",
         };
         Some(format!("{} {state}\n", member.name))

@@ -5,11 +5,9 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::config::{ClientAddresses, Config, ServiceOptions, ServiceSettings};
+use sustain_node::config::{ClientAddresses, ServiceSettings};
 use sustain_node::operations::Failure;
-use sustain_node::routes;
 
-use super::durability::ask_members;
 use super::options::assign;
 
 const CONNECTIONS: RangeInclusive<i64> = 1..=ServiceSettings::CONNECTIONS_MAX as i64;
@@ -76,13 +74,4 @@ pub(crate) fn hidden_warning(clients: &str, is_vm: bool) -> String {
          address becomes an open relay, and bans or limits by address affect all clients at once; {remedy} \
          (docs/guide/clients.md)"
     )
-}
-
-/// Refuses keys for a configuration file that a running member would not understand.
-pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Result<(), Failure> {
-    if service.options.for_clients() == ServiceOptions::default() {
-        return Ok(());
-    }
-    let feature = "real client addresses, UDP forwards, the PROXY protocol and connection limits";
-    ask_members(config, routes::CHECK_CLIENTS.of(&service.name), feature)
 }

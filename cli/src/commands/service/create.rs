@@ -251,8 +251,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     }
     let public_entry_nodes = public_entry_nodes(&spec.settings(), &node);
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
-    let changed =
-        steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, node.store_format.is_some());
+    let changed = steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources);
     steps.bar.finish();
     let mut created = Created {
         changed: changed?,
@@ -313,14 +312,8 @@ impl Steps<'_> {
         }
     }
 
-    fn upload(
-        &self,
-        client: &Client,
-        call: &CreateCall,
-        sources: Vec<Source>,
-        sends_holes: bool,
-    ) -> Result<Changed, Failure> {
-        let (upload, parts) = Upload::start(call, sources, sends_holes)?;
+    fn upload(&self, client: &Client, call: &CreateCall, sources: Vec<Source>) -> Result<Changed, Failure> {
+        let (upload, parts) = Upload::start(call, sources)?;
         let watch = routes::CREATE_PROGRESS.of(&call.spec.service.name);
         let mut last = String::new();
         let on_progress = |progress: Option<CreateProgress>| {

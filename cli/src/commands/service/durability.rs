@@ -2,14 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
+use sustain_node::config::{DurabilityMode, ServiceSettings, ServiceSpec};
 use sustain_node::operations::Failure;
-use sustain_node::routes::{self, Get};
 use sustain_node::{ServiceReport, exit};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
-use crate::client::{CallError, Client};
+use crate::client::Client;
 use crate::output::Output;
 
 /// The default time for a switch of mode, the time after which the wait is announced, and the time between
@@ -120,26 +119,5 @@ pub(super) fn check_mode(service: &ServiceSettings) -> Result<(), Failure> {
             format!("the durability of {} cannot be {}: {why}", service.name, service.durability()),
         )),
         _ => Ok(()),
-    }
-}
-
-/// Refuses a synchronous service for a configuration file if the cluster's members rule that out.
-pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Result<(), Failure> {
-    if !service.is_sync() {
-        return Ok(());
-    }
-    ask_members(config, routes::CHECK_SYNC.of(&service.name), "synchronous mode")
-}
-
-/// Asks the node at `route` whether all members have a feature. Only a running node knows their versions.
-pub(super) fn ask_members(config: &Config, route: Get<(), ()>, feature: &str) -> Result<(), Failure> {
-    let client = Client::new(config.admin_socket.clone());
-    match client.try_get(route, None) {
-        Err(CallError::UnknownRoute) => {
-            Err(Failure::new(exit::USAGE, format!("{} runs a version without {feature}", config.name))
-                .with_hint("upgrade and restart all nodes first"))
-        }
-        Err(_) if !client.is_listening() => Ok(()),
-        outcome => Ok(outcome?),
     }
 }

@@ -12,8 +12,8 @@ use sustain_proto::ServiceName;
 use sustain_vmdriver::{images, inspect_image};
 
 use super::definition::DefinitionArgs;
+use super::durability;
 use super::ls::created_services;
-use super::{clients, durability};
 use crate::target::read_config;
 
 /// The proposed change to one node.
@@ -57,8 +57,6 @@ pub(super) fn propose(
         let text = read_config(&path)?;
         let (text, service) = add_service(&text, &path, &service, &definition.omitted_keys())
             .map_err(|error| edit_failure(&error))?;
-        durability::check_for_file(&config, &service)?;
-        clients::check_for_file(&config, &service)?;
         proposals.push(Proposal { path, config, service, text });
     }
     reject_collisions(&proposals)?;

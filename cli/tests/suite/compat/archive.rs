@@ -138,7 +138,7 @@ fn archives_witnesses_and_file_copies_keep_their_json_routes_metrics_and_exit_co
     if lacks(Need::E2fsprogs) {
         return;
     }
-    check(ARCHIVE, |release| release.archive >= 1);
+    check(ARCHIVE);
 }
 
 #[test]

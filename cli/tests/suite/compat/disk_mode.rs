@@ -187,7 +187,7 @@ fn observe(program: &Path) -> Surface {
 #[test]
 fn guest_in_disk_mode_keeps_its_json_routes_metrics_and_exit_codes() {
     if !lacks(Need::E2fsprogs) {
-        check(DISK_MODE, |release| release.cuts >= 1);
+        check(DISK_MODE);
     }
 }
 

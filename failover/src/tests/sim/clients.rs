@@ -70,8 +70,7 @@ impl Cluster {
 
     pub(crate) fn answer(&self, node: usize, cursor: Cursor) -> Input {
         let view = self.machine(node).view(self.now_ms, cursor, self.readiness(node), Lifecycle::default());
-        let answer =
-            if self.nodes[node].is_outdated { PeerAnswer::Outdated } else { PeerAnswer::View(view.into()) };
+        let answer = PeerAnswer::View(view.into());
         Input::Answer { from: id(node), answer }
     }
 

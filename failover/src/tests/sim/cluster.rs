@@ -54,8 +54,6 @@ pub(crate) struct Node {
     /// It has detected that through a failed takeover.
     pub(crate) knows_full: bool,
     pub(crate) reluctance: crate::Reluctance,
-    /// It speaks wire version 4.
-    pub(crate) is_outdated: bool,
 }
 
 pub(crate) struct Cluster {
@@ -168,9 +166,7 @@ impl Cluster {
             minority_needs_operator: self.minority_needs_operator,
             incarnation: self.nodes[node].incarnation,
         };
-        if !self.nodes[node].is_outdated {
-            machine.track_branches(settings, self.nodes[node].runs.clone());
-        }
+        machine.track_branches(settings, self.nodes[node].runs.clone());
         if self.logs.nodes[node].is_sync {
             machine.sync_mode().enter();
         }

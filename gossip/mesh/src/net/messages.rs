@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use crate::net::Net;
 use crate::net::frames::{self, StreamError};
-use crate::net::protocol;
 
 /// How long a message may wait for a connected peer that accepts nothing. After that it is stale.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,10 +21,7 @@ pub(crate) async fn send_messages(net: Arc<Net>, to: NodeId, mut outbox: mpsc::R
         let Some(connection) = net.links.live(to, Lane::Control) else {
             continue;
         };
-        // Skip messages that an older peer does not know.
-        if message.since() <= protocol::version(&connection) {
-            send_message(&connection, &message).await;
-        }
+        send_message(&connection, &message).await;
     }
 }
 

@@ -130,7 +130,7 @@ impl EventLoop {
     fn take(&mut self, input: Input) {
         match input {
             Input::Event(event) => self.handle(event),
-            Input::Message { from, version, frame, .. } => self.receive(from, version, frame),
+            Input::Message { from, frame, .. } => self.receive(from, frame),
             Input::Asked { from, ask, answer } => {
                 let event = self.pending_requests.asked(from, &ask, answer);
                 self.handle(event);
@@ -174,8 +174,7 @@ impl EventLoop {
         }
     }
 
-    fn receive(&mut self, from: NodeId, version: u16, frame: Frame) {
-        self.replicator.set_wire_version(from, version);
+    fn receive(&mut self, from: NodeId, frame: Frame) {
         let is_report = matches!(frame, Frame::Receipt(_) | Frame::Message(Message::Report(_)));
         match frame {
             Frame::Message(message) => self.handle(Event::Message { from, message }),

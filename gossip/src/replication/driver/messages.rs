@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quinn::{Connection, RecvStream, SendStream};
 use sustain_base::error_chain;
 use sustain_mesh::net::peer_score::Violation;
-use sustain_mesh::net::{Net, protocol, pump};
+use sustain_mesh::net::{Net, pump};
 use sustain_proto::wire::Lane;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::mpsc;
@@ -30,9 +30,7 @@ pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver
         // Try twice: if the peer has restarted, the old stream is closed and a new one is needed.
         for _ in 0..2 {
             let Ok(connection) = net.links.get(peer, Lane::Bulk).await else { break };
-            // Skip messages that an older peer does not know.
-            let Some(versioned) = message.in_version(protocol::version(&connection)) else { break };
-            let frame = match versioned.encode() {
+            let frame = match message.encode() {
                 Ok(body) => [&(body.len() as u32).to_le_bytes()[..], &body].concat(),
                 Err(error) => {
                     tracing::warn!(peer = %peer.short(), error = error_chain(&error), "cannot encode a message");
@@ -73,7 +71,7 @@ async fn write(net: &Net, stream: &mut SendStream, frame: &[u8]) -> bool {
 /// whether its copy of a service counts.
 pub(crate) async fn take(
     replication: Arc<Replication>,
-    (peer, version): (NodeId, u16),
+    peer: NodeId,
     mut stream: RecvStream,
     protects: impl Fn(&ServiceName) -> bool,
 ) {
@@ -100,7 +98,7 @@ pub(crate) async fn take(
             Ok(Frame::Message(Message::Report(report)) | Frame::Receipt(Receipt { report, .. }))
                 if !protects(&report.service) => {}
             Ok(frame) => {
-                let input = Input::Message { from: peer, version, frame, _budget: budget };
+                let input = Input::Message { from: peer, frame, _budget: budget };
                 if replication.messages.send(input).await.is_err() {
                     return;
                 }

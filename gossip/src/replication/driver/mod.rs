@@ -86,8 +86,8 @@ pub(crate) trait ReplicationObserver: Send + Sync {
 enum Input {
     /// A local event.
     Event(Event),
-    /// A peer's message, with the wire version of its connection and its share of the queue's byte budget.
-    Message { from: NodeId, version: u16, frame: Frame, _budget: OwnedSemaphorePermit },
+    /// A peer's message, with its share of the queue's byte budget.
+    Message { from: NodeId, frame: Frame, _budget: OwnedSemaphorePermit },
     /// A peer requests bytes.
     Asked { from: NodeId, ask: Ask, answer: oneshot::Sender<Decision> },
     /// A download needs a part opened, with this group list.

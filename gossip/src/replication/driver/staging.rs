@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use sustain_proto::{PackRef, ServiceName, SnapshotId};
-use sustain_store::Capabilities;
 use tokio::sync::oneshot;
 
 use super::event_loop::EventLoop;
@@ -23,7 +22,6 @@ impl EventLoop {
     /// Replaces or removes the staged packs of one of this node's branches.
     pub(super) fn stage(&mut self, branch: &Branch, staged: Option<(Vec<PackRef>, oneshot::Sender<()>)>) {
         let Some(retain) = self.branches.get(branch).cloned() else { return };
-        let staged = staged.filter(|_| self.replication.transfers.store.format().allows_staging());
         let has_changed = self.stages.remove(branch).is_some() || staged.is_some();
         if let Some((packs, waiter)) = staged {
             self.stages

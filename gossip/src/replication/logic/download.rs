@@ -134,11 +134,9 @@ impl Replicator {
         }
     }
 
-    /// Whether a peer accepts another request of this class. One with wire version 4 accepts few in all.
+    /// Whether a peer accepts another request of this class.
     fn has_room(&self, node: &NodeId, class: Class) -> bool {
-        let load = self.jobs.load(node);
-        load.clone().filter(|other| *other == class).count() < class.requests_max()
-            && (self.current.contains(node) || load.count() < limits::REQUESTS_PER_PEER)
+        self.jobs.load(node).filter(|other| *other == class).count() < class.requests_max()
     }
 
     /// Whether no peer has supplied any of a part for a long time.

@@ -35,7 +35,6 @@ fn replicator(me: NodeId, random: &mut StdRng) -> Replicator {
     let mut replicator =
         Replicator::new(me, config, overlays, 1, PersistedState::default(), Arc::new(AcceptAll));
     let nodes = (1..8).map(|number| (NodeId::from_bytes([number; 32]), String::new())).collect();
-    replicator.set_wire_version(OTHER, 5);
     replicator.handle(1, Event::Alive { nodes }, random);
     replicator
 }

@@ -27,10 +27,6 @@ const REQUEST_TIMEOUT_MS: u64 = 400;
 const LATE_ANSWER_MS: u64 = 60_000;
 /// One in this many anti-entropy rounds picks any node instead of a neighbour.
 const FAR_ONE_IN: u32 = 4;
-/// Incarnations are timestamps in milliseconds. A higher unsigned one is ignored, since it might be impossible to
-/// supersede.
-const UNSIGNED_INCARNATION_MAX: u64 = u64::MAX / 2;
-
 /// A catalog that peers have announced and this node has requested.
 #[derive(Debug, Clone)]
 struct Offer {
@@ -375,21 +371,6 @@ impl Replicator {
                 self.supersede_claim(body)
             } else {
                 self.accept_claim(from, *body, Some(*signature))
-            }
-        }
-    }
-
-    /// Handles unsigned claims from an older peer, which is trusted only about itself.
-    pub(super) fn on_unsigned_claims(&mut self, from: NodeId, claims: &[Claim], differing: u64) {
-        self.send_newer_claims(from, claims.iter(), differing);
-        for claim in claims.iter().take(limits::CLAIMS_MAX) {
-            if claim.node == from {
-                self.accept_claim(from, *claim, None);
-            } else if claim.node == self.me
-                && claim.is_after(&self.claim)
-                && claim.life < UNSIGNED_INCARNATION_MAX
-            {
-                self.supersede_claim(claim);
             }
         }
     }

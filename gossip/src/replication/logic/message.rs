@@ -2,8 +2,6 @@
 //!
 //! [`Action::Serve`]: super::Action::Serve
 
-use std::borrow::Cow;
-
 use serde::{Deserialize, Serialize};
 use sustain_mesh::placement::holdings::Fragment;
 use sustain_proto::{NodeId, ServiceName, Signed, Term, bounded};
@@ -40,7 +38,7 @@ pub enum Message {
     },
     /// A catalog, or a page of it.
     Catalog(Box<Page>),
-    /// The predecessor of [`Message::SignedClaims`]. Only the sender's own claim is accepted.
+    /// No longer sent, and ignored. It keeps the numbers of the variants that follow.
     Claims {
         /// The claims.
         #[serde(deserialize_with = "bounded::list::<_, _, { limits::CLAIMS_MAX }>")]
@@ -103,47 +101,6 @@ pub enum Message {
         /// The buckets for which `claims` is complete. The receiver answers with its other or newer claims in them.
         differing: u64,
     },
-}
-
-/// The first released wire version. Every later version includes its messages.
-const FIRST: u16 = 3;
-/// The wire version that introduced signed claims.
-const SIGNED_CLAIMS: u16 = 4;
-/// The wire version that introduced receipts, pack lists and staged packs.
-pub(crate) const RECEIPTS: u16 = 5;
-
-// The match is exhaustive, so that a new variant must declare its version.
-impl Message {
-    /// The wire version that introduced the message. It is not sent to older peers.
-    #[must_use]
-    pub const fn since(&self) -> u16 {
-        match self {
-            Self::Digest { .. }
-            | Self::Get { .. }
-            | Self::Catalog(_)
-            | Self::Claims { .. }
-            | Self::Ask { .. }
-            | Self::Grant { .. }
-            | Self::Refuse { .. }
-            | Self::Have { .. }
-            | Self::Report(_)
-            | Self::Counted { .. } => FIRST,
-            Self::SignedClaims { .. } => SIGNED_CLAIMS,
-        }
-    }
-
-    /// The message as sent to a peer of wire `version`, converted if necessary; `None` if that version has no
-    /// equivalent.
-    #[must_use]
-    pub fn in_version(&self, version: u16) -> Option<Cow<'_, Self>> {
-        match self {
-            Self::SignedClaims { claims, differing } if version < SIGNED_CLAIMS => {
-                let claims = claims.iter().map(|claim| claim.body).collect();
-                Some(Cow::Owned(Self::Claims { claims, differing: *differing }))
-            }
-            _ => (self.since() <= version).then_some(Cow::Borrowed(self)),
-        }
-    }
 }
 
 /// A complete catalog or its changes since a known version, truncated to fit in a message.

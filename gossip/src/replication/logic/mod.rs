@@ -107,7 +107,6 @@ use holding::Holding;
 use inventory::Inventory;
 use jobs::Jobs;
 use listing::Listing;
-use message::RECEIPTS;
 use placement::PlacementTimers;
 use progress::Rate;
 use publish::Retained;
@@ -148,10 +147,6 @@ pub struct Replicator {
     overlay: Arc<Overlay>,
     is_overlay_stale: bool,
     overlay_updated_ms: u64,
-    /// The peers that speak wire version 5.
-    current: BTreeSet<NodeId>,
-    /// Those that last spoke an older one.
-    outdated: BTreeSet<NodeId>,
 
     // Metadata that every node shares.
     claims: Claims,
@@ -233,8 +228,6 @@ impl Replicator {
             branches: Branches::default(),
             entry_hashes: BTreeMap::new(),
             listing: Listing::default(),
-            current: BTreeSet::new(),
-            outdated: BTreeSet::new(),
             gossip: Gossip::default(),
             purged_keys: BTreeSet::new(),
             epoch: 1,
@@ -296,8 +289,6 @@ impl Replicator {
             Event::Removed { node } => {
                 self.on_dead(node);
                 self.claims.remove(&node);
-                self.current.remove(&node);
-                self.outdated.remove(&node);
                 self.membership.removed(&node);
                 self.update_site();
                 self.update_overlay();
@@ -338,18 +329,6 @@ impl Replicator {
     /// As an [`Event::Synced`] for each part. The actions are returned with those of the next event.
     pub(crate) fn add_synced(&mut self, parts: &[Part]) {
         parts.iter().for_each(|part| self.inventory.synced(part));
-    }
-
-    /// Records the wire version in which a peer has sent a message.
-    pub(crate) fn set_wire_version(&mut self, node: NodeId, version: u16) {
-        let (now, other) = match version >= RECEIPTS {
-            true => (&mut self.current, &mut self.outdated),
-            false => (&mut self.outdated, &mut self.current),
-        };
-        if now.insert(node) {
-            other.remove(&node);
-            self.reporter.invalidate_all();
-        }
     }
 
     fn count_visit(&self) {
@@ -398,7 +377,7 @@ impl Replicator {
             Message::Digest { catalogs, buckets } => self.on_digest(from, &catalogs, buckets.as_deref()),
             Message::Get { service, term, known } => self.on_get(from, &Branch { service, term }, &known),
             Message::Catalog(page) => self.on_page(from, *page),
-            Message::Claims { claims, differing } => self.on_unsigned_claims(from, &claims, differing),
+            Message::Claims { .. } => {}
             Message::SignedClaims { claims, differing } => self.on_signed_claims(from, &claims, differing),
             Message::Ask { request, part, missing, is_stuck } => {
                 self.on_ask(from, request, part, &missing, is_stuck);

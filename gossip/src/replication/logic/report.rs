@@ -131,13 +131,11 @@ impl Replicator {
         let complete = complete_entries(catalog, &gaps, &self.unimported);
         self.update_target(catalog, &gaps, &complete);
         let mut also = Ranges::default();
-        if self.current.contains(&catalog.server) {
-            // The numbers between two entries are no longer in use, so a run of entries is one range.
-            let mut run_from = None;
-            for entry in catalog.entries.iter().filter(|entry| entry.added > report.to) {
-                run_from = complete.contains(&entry.added).then(|| run_from.unwrap_or(entry.added));
-                run_from.into_iter().for_each(|from| also.insert(from, entry.added + 1));
-            }
+        // The numbers between two entries are no longer in use, so a run of entries is one range.
+        let mut run_from = None;
+        for entry in catalog.entries.iter().filter(|entry| entry.added > report.to) {
+            run_from = complete.contains(&entry.added).then(|| run_from.unwrap_or(entry.added));
+            run_from.into_iter().for_each(|from| also.insert(from, entry.added + 1));
         }
         (state.is_fresh, state.has_gaps) = (true, !gaps.is_empty() && !report.is_capped);
         if state.is_new_due || state.last.as_ref() != Some(&report) || state.also != also {
@@ -147,7 +145,7 @@ impl Replicator {
             state.is_new_due = false;
             (state.last, state.also) = (Some(Report { number: state.number, ..report }), also);
             state.next_ms = self.now_ms;
-        } else if state.has_gaps && self.current.contains(&catalog.server) {
+        } else if state.has_gaps {
             state.next_ms = state.next_ms.min(self.now_ms + PROGRESS_MS);
         }
     }
@@ -178,10 +176,9 @@ impl Replicator {
                 if let Some(report) = state.last.clone() {
                     self.send(catalog.server, Message::Report(report));
                 }
-                let is_fetching = state.has_gaps && self.current.contains(&catalog.server);
                 state.next_ms = self.now_ms
                     + match state.counted >= state.number {
-                        true if is_fetching => PROGRESS_MS,
+                        true if state.has_gaps => PROGRESS_MS,
                         true => shared_delay_ms(self.now_ms, REFRESH_MS),
                         false => RESEND_MS,
                     };
@@ -190,11 +187,10 @@ impl Replicator {
         }
     }
 
-    /// Extends a report that the last event has produced. `None` if its receiver speaks wire version 4.
+    /// Extends a report that the last event has produced.
     pub(crate) fn receipt(&mut self, report: &Report) -> Option<Receipt> {
         let branch = Branch { service: report.service.clone(), term: report.term };
-        let catalog =
-            self.branches.get(&branch).filter(|catalog| self.current.contains(&catalog.server))?.clone();
+        let catalog = self.branches.get(&branch)?.clone();
         let state =
             self.reporter.branches.get(&branch).filter(|state| state.last.as_ref() == Some(report))?;
         let also = state.also.clone();

@@ -44,10 +44,7 @@ impl Replicator {
         let branch = catalog.line();
         let before = self.targets.remove(&branch);
         let entry = self.choose_target(catalog, before.as_ref(), gaps, complete);
-        let may_skip = |entry: &&Entry| {
-            self.current.contains(&catalog.server) && (entry.is_format_2() || self.outdated.is_empty())
-        };
-        let target = entry.filter(may_skip).map(|entry| {
+        let target = entry.map(|entry| {
             let kept = before.as_ref().filter(|before| before.added == entry.added);
             let since_ms = kept.map_or(self.now_ms, |kept| kept.since_ms);
             Target {

@@ -172,13 +172,11 @@ impl Replicator {
         let is_primary = self.config.gives_once && self.own_catalog_of(&pack).is_some();
         let uploads_max = if is_primary { limits::SERVED_MAX } else { self.config.uploads_max() };
         let uploads = &self.uploads;
-        let per_peer =
-            if self.current.contains(&from) { limits::SERVED_PER_PEER } else { limits::REQUESTS_PER_PEER };
         // Staged packs take one upload at a time, which leaves most of the primary's uplink to new snapshots.
         let is_staged = self.is_staged(&pack.id);
         let is_staging =
             is_staged && is_primary && uploads.staged.is_some_and(|upload| uploads.active.contains(&upload));
-        if uploads.len() >= uploads_max || uploads.of(&from) >= per_peer || is_staging {
+        if uploads.len() >= uploads_max || uploads.of(&from) >= limits::SERVED_PER_PEER || is_staging {
             if self.uploads.deferred.len() < limits::WAITED_PARTS_MAX {
                 self.uploads.deferred.insert((from, part));
             }

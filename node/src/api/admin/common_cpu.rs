@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sustain_base::error_chain;
 use sustain_gossip::PeerStatus;
+use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Reply};
-use sustain_proto::{Capability, ServiceName};
 use sustain_vmdriver::{Accel, CPU_PORTABLE, CheckError, CommonCpu, MachineSpec, host_cpu};
 
 use super::catch_up::wait_for_peers;
@@ -57,7 +57,7 @@ pub(super) async fn find(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Wa
 pub(super) async fn portable(state: &AdminState, spec: &ServiceSpec) -> Result<CpuModel, Failure> {
     // The check of the host reports a QEMU or a KVM that does not work.
     let has_kvm = matches!(own_cpu(spec).await, Ok((Accel::Kvm, _)));
-    if !has_kvm || !state.store.capabilities().has(Capability::CommonCpu) {
+    if !has_kvm {
         return Ok(CpuModel { model: CPU_PORTABLE.to_owned(), features: Vec::new() });
     }
     let cpu = ask_all(state, spec, Silence::IsLeftOut).await?.result.portable();

@@ -8,7 +8,7 @@ use sustain_gossip::{ErrorKind, MembershipError, Peer, Ports, Restriction, is_wi
 use sustain_proto::join::Token;
 use sustain_proto::limits::DOMAIN_BYTES_MAX;
 use sustain_proto::wire::PowerState;
-use sustain_proto::{Capability, NodeId, ServiceName};
+use sustain_proto::{NodeId, ServiceName};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::forecast::Forecast;
@@ -107,13 +107,6 @@ fn check_new_witness(state: &AdminState) -> Result<(), Failure> {
     if let Some(Peer { name, .. }) = peers.find(|peer| is_witness(&peer.domain)) {
         return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
             .with_hint(format!("to replace it, first run `snapctl remove {name}`")));
-    }
-    if !state.store.capabilities().has(Capability::PublicEntry) {
-        return Err(Failure::new(
-            exit::USAGE,
-            "the cluster cannot have this witness while it admits older releases",
-        )
-        .with_hint("install this release on every node, and run `snapctl upgrade`"));
     }
     Ok(())
 }

@@ -73,7 +73,6 @@ const fn describe_lack(answer: Option<&PinAnswer>) -> Option<&'static str> {
     match answer {
         Some(PinAnswer::NoService) => None,
         Some(PinAnswer::Report(_)) => Some("knows of the pin, but does not hold the snapshot yet"),
-        Some(PinAnswer::Outdated) => Some("runs an older version, and follows when it is upgraded"),
         None => Some("does not answer, and follows when it returns"),
     }
 }

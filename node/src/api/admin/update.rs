@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sustain_base::error_chain;
 use sustain_failover::operation::{Goal, Shutdown, Update};
-use sustain_proto::{Capability, ServiceName};
+use sustain_proto::ServiceName;
 
 use super::dispatch::Handlers;
 use super::lifecycle::{control, handle_with_key, run, run_as};
@@ -106,10 +106,6 @@ fn check_service(state: &AdminState, service: &ServiceName, verb: &str) -> Resul
     let refusal = |why: &str| Failure::new(exit::USAGE, format!("cannot {verb} {service}: {why}"));
     if !state.settings_of(service).is_some_and(|settings| settings.is_created && settings.vm.is_some()) {
         return Err(refusal("it is not a VM that `snapctl service create` has made"));
-    }
-    if !state.store.capabilities().has(Capability::Updates) {
-        return Err(refusal("the cluster still admits older releases")
-            .with_hint("install this release on all nodes, and run `snapctl upgrade`"));
     }
     Ok(())
 }

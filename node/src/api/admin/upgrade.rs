@@ -1,11 +1,10 @@
-//! The route that upgrades the cluster's store format, and enables its capabilities.
+//! The route that enables the cluster's capabilities, and converts snapshots of store format 1.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_gossip::PeerStatus;
-use sustain_proto::{Capability, CapabilitySet, NodeId, ServiceName, SnapshotId, StoreFormat};
-use sustain_store::{Capabilities, NoProgress};
+use sustain_proto::{CapabilitySet, ServiceName, SnapshotId, StoreFormat};
+use sustain_store::NoProgress;
 
 use super::catch_up::{before_collection, wait_for_peers};
 use super::keyless;
@@ -14,13 +13,15 @@ use super::services::former_defaults;
 use super::state::AdminState;
 use super::work::{change_files, retry_while_busy};
 use crate::blocking::blocking;
-use crate::exit;
 use crate::failure::Failure;
 use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};
 use crate::replica::capabilities;
-use crate::replica::format::{Answer, RecordFile, exchange};
+use crate::replica::format::exchange;
 
-/// Switches all reachable members to format 2, and converts the pushed files that this node holds.
+/// The format in which nodes write their checkpoint logs.
+const LOG_FORMAT: u16 = 3;
+
+/// Enables what all members support, and converts the pushed files that this node holds.
 pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result<UpgradeOutput, Failure> {
     require_secret(&state, "upgrade the cluster")?;
     wait_for_peers(&state).await;
@@ -28,19 +29,7 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
         keyless::restrict(&state, &call.restrict).await?;
     }
     let peers = state.cluster.peers();
-    let mut answers = exchange(&state.cluster, &state.store, &peers).await;
-    let (store, file) = (state.store.clone(), RecordFile::beside(&state.config.key_file));
-    let (before, record) = blocking(move || Ok((store.format(), file.read()))).await?;
-    let mut format = before;
-    if before.is_upgradable() {
-        require_support(&peers, &answers, &record.capable)?;
-        if !call.dry_run {
-            let store = state.store.clone();
-            blocking(move || upgrade::switch(&store)).await?;
-            format = StoreFormat::V2;
-            answers = exchange(&state.cluster, &state.store, &peers).await;
-        }
-    }
+    let answers = exchange(&state.cluster, &state.store, &peers).await;
     let support = if state.store.capabilities().includes(CapabilitySet::all()) {
         capabilities::Support::default()
     } else if call.logs && !call.dry_run {
@@ -49,12 +38,10 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
         capabilities::exchange_with_all(&state.cluster, &state.store).await
     };
     let missing = CapabilitySet::all().without(state.store.capabilities());
-    let log_format_awaits =
-        if missing.has(Capability::Copies) { support.lacking(Capability::Copies) } else { Vec::new() };
-    let later = missing.without(CapabilitySet::of_version_6()).iter();
-    let disabled =
-        later.map(|capability| (capability.name().to_owned(), support.lacking(capability))).collect();
-    let log_format = Some(capabilities::newest_log_format(&state.store));
+    let disabled = missing
+        .iter()
+        .map(|capability| (capability.name().to_owned(), support.lacking(capability)))
+        .collect();
     let store = state.store.clone();
     let mut services = blocking(move || upgrade::survey(&store)).await?;
     for service in services.iter_mut().filter(|service| service.format == 1) {
@@ -69,46 +56,18 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
     };
     let mut nodes: Vec<NodeUpgrade> = peers.into_iter().map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    let (format_before, format) = (number(before), number(format));
     Ok(UpgradeOutput {
         dry_run: call.dry_run,
-        format_before,
-        format,
+        format_before: number(StoreFormat::V2),
+        format: number(StoreFormat::V2),
         services,
         nodes,
-        log_format,
-        log_format_awaits,
+        log_format: Some(LOG_FORMAT),
+        log_format_awaits: Vec::new(),
         disabled,
         former_defaults: [former_defaults::of_services(&state).await, keyless::former_defaults(&state).await]
             .concat(),
     })
-}
-
-/// Fails unless every member supports format 2 now or, if it is silent, did when it last responded.
-fn require_support(
-    peers: &[PeerStatus],
-    answers: &BTreeMap<NodeId, Answer>,
-    capable: &BTreeSet<NodeId>,
-) -> Result<(), Failure> {
-    let obstacle = |status: &PeerStatus| {
-        let name = &status.peer.name;
-        match answers.get(&status.peer.id) {
-            Some(Answer::Has(_) | Answer::New) => None,
-            Some(Answer::Older) => Some(format!("{name} runs an older release (wire version 4)")),
-            _ if capable.contains(&status.peer.id) => None,
-            _ => Some(format!("{name} does not respond, and has not been seen to support it")),
-        }
-    };
-    let mut obstacles: Vec<String> = peers.iter().filter_map(obstacle).collect();
-    if obstacles.is_empty() {
-        return Ok(());
-    }
-    obstacles.sort_unstable();
-    Err(Failure::new(
-        exit::UNREACHABLE,
-        format!("the cluster cannot move to store format 2: {}", obstacles.join("; ")),
-    )
-    .with_hint("start every node with this release, or remove a lost one with `snapctl remove`"))
 }
 
 async fn convert(state: &Arc<AdminState>, service: ServiceName) -> Result<Option<SnapshotId>, Failure> {

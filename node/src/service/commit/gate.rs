@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::config::DurabilityMode;
     use crate::limits::HELD_CONNECTION_BYTES_MAX;
-    use crate::service::commit::{Epoch, Link};
+    use crate::service::commit::shared_log::{Epoch, Link};
 
     #[tokio::test]
     async fn output_passes_and_counts_only_while_the_gate_is_open() {

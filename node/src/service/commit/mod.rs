@@ -31,6 +31,6 @@ pub(super) use election::Network;
 pub(super) use gate::OutputGate;
 pub(super) use recorder::{Checkpoint, Extent, Failure, FrozenDisk, Recorder};
 pub(super) use recording::Recording;
-pub(super) use shared_log::{Epoch, Link, SharedLog, TrialHold, is_gate_disabled};
+pub(super) use shared_log::{Epoch, SharedLog, TrialHold, is_gate_disabled};
 pub(super) use signals::Signals;
 pub(super) use target::{NewestSnapshot, Ports, Target, Upstream};

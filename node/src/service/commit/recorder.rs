@@ -26,7 +26,7 @@ pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 /// How much of a VM a checkpoint or a snapshot captures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// The VM as it is. With `has_copies`, a checkpoint may have log format 2.
+    /// The VM as it is. With `has_copies`, a checkpoint may encode pages as copies of others.
     Whole { has_copies: bool },
     /// See [`Vm::cut`].
     Cut { memory_bytes: Option<u64> },
@@ -53,8 +53,6 @@ pub(crate) struct Recorder {
     pub(crate) log: Option<(Epoch, CheckpointKey)>,
     /// The VM's changes since the last checkpoint, if that was a cut and they consist of its disk's writes.
     pub(crate) writes: Option<Arc<dyn WriteSource>>,
-    /// Whether a cut may list zeroed ranges and seal chunks, which is log format 3.
-    pub(crate) has_ranges: bool,
     pub(crate) sealer: Sealer,
     /// Whether the last large checkpoint had whole chunks for the most part.
     pub(crate) is_bulk: bool,
@@ -82,7 +80,6 @@ struct Sink<'a> {
     overlay: &'a Overlay,
     capture: Capture,
     has_copies: bool,
-    has_ranges: bool,
     needs_snapshot: bool,
     disk: Option<FrozenDisk>,
 }
@@ -116,8 +113,7 @@ impl SnapshotSink for Sink<'_> {
         frozen: Box<dyn FrozenRegion>,
     ) -> Result<(), Failure> {
         self.disk = Some((name.clone(), frozen));
-        let added =
-            self.capture.add_writes(self.overlay, name, &writes.blocks, &writes.zeroed, self.has_ranges);
+        let added = self.capture.add_writes(self.overlay, name, &writes.blocks, &writes.zeroed, true);
         self.needs_snapshot |= added.is_err();
         Ok(added?)
     }
@@ -125,14 +121,7 @@ impl SnapshotSink for Sink<'_> {
 
 impl Recorder {
     pub(crate) fn new(overlay: Overlay, log: Option<(Epoch, CheckpointKey)>) -> Self {
-        Self {
-            overlay,
-            log,
-            writes: None,
-            has_ranges: false,
-            sealer: Sealer::new(rand::random()),
-            is_bulk: false,
-        }
+        Self { overlay, log, writes: None, sealer: Sealer::new(rand::random()), is_bulk: false }
     }
 
     /// Records that the log has the state of the VM's last snapshot, which had this extent.
@@ -159,7 +148,6 @@ impl Recorder {
             overlay: &self.overlay,
             capture: Capture::default(),
             has_copies,
-            has_ranges: self.has_ranges,
             needs_snapshot: false,
             disk: None,
         };
@@ -196,8 +184,7 @@ impl Recorder {
         let name = RegionName::new(REGION_DISK).ok()?;
         let writes = self.writes.as_ref()?.take()?;
         let mut capture = Capture::unchanged(&self.overlay);
-        if capture.add_writes(&self.overlay, &name, &writes.blocks, &writes.zeroed, self.has_ranges).is_err()
-        {
+        if capture.add_writes(&self.overlay, &name, &writes.blocks, &writes.zeroed, true).is_err() {
             self.log = None;
             return None;
         }
@@ -214,11 +201,7 @@ impl Recorder {
         pause_ms: f64,
     ) -> bool {
         let Some((epoch, key)) = &self.log else { return false };
-        let payload = if self.has_ranges {
-            self.overlay.commit_sealing(capture, key, Some((&mut self.sealer, snapshot.is_some())))
-        } else {
-            self.overlay.commit(capture, key)
-        };
+        let payload = self.overlay.commit_sealing(capture, key, Some((&mut self.sealer, snapshot.is_some())));
         let Ok(payload) = payload else {
             self.log = None;
             return false;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sustain_base::error_chain;
-use sustain_gossip::{Cluster, RequestError};
+use sustain_gossip::Cluster;
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{ServiceName, Term};
 use sustain_store::Store;
@@ -131,12 +131,6 @@ impl ControlClient<'_> {
         match reply.map_err(|_| SendError::Unanswered("the request timed out".to_owned()))? {
             Ok(Reply::Control(reply)) => Ok(reply),
             Ok(_) => Err(SendError::Unanswered("it no longer runs the service".to_owned())),
-            Err(RequestError::Unspoken { .. }) => {
-                let what =
-                    format!("the primary of {service} runs an older version, which lacks this command");
-                let hint = "upgrade that node, or `snapctl move` the service to an upgraded one";
-                Err(SendError::Refused(Failure::new(exit::FAILURE, what).with_hint(hint)))
-            }
             Err(error) => Err(SendError::Unanswered(error_chain(&error))),
         }
     }

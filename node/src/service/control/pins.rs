@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sustain_failover::pins::PinReport;
-use sustain_gossip::RequestError;
 use sustain_proto::NodeId;
 use sustain_proto::wire::{Call, Reply};
 use tokio::task::JoinSet;
 
 use super::client::ControlClient;
-use super::envelope::{Note, Rejection};
+use super::envelope::Note;
 
 /// A peer's answer to this node's pins.
 #[derive(Debug)]
@@ -19,8 +18,6 @@ pub(crate) enum PinAnswer {
     Report(PinReport),
     /// The peer does not run the service.
     NoService,
-    /// The peer's release shares only the pins of rollbacks.
-    Outdated,
 }
 
 impl ControlClient<'_> {
@@ -46,8 +43,6 @@ impl ControlClient<'_> {
             calls.spawn(async move {
                 let answer = match cluster.call(peer, service, call, timeout).await {
                     Ok(Reply::NoService) => PinAnswer::NoService,
-                    Err(RequestError::Unspoken { .. }) => PinAnswer::Outdated,
-                    Ok(Reply::Control(reply)) if reply == Rejection::OtherTerm.reply() => PinAnswer::Outdated,
                     Ok(Reply::Control(reply)) => {
                         let note = Note::open(&key, own, &reply).filter(|note| note.from == peer)?;
                         PinAnswer::Report(PinReport::decode(&note.payload)?)

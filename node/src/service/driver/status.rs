@@ -92,13 +92,9 @@ impl Driver {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let outdated = self.machine.outdated_peers().map(|peer| {
-            let name = self.cx.names.of(peer);
-            format!("{name} runs an older version, so the greater term wins after a partition")
-        });
         let ungated = (self.policy.durability.holds_output() && is_gate_disabled())
             .then(|| "the output gate is disabled for a test, so acknowledged writes can be lost".to_owned());
-        outdated.chain(self.local.warnings.clone()).chain(ungated).chain(self.unreadable_logs()).collect()
+        self.local.warnings.iter().cloned().chain(ungated).chain(self.unreadable_logs()).collect()
     }
 
     /// The stored snapshots that the running service descends from.

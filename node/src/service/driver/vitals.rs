@@ -201,10 +201,8 @@ impl Driver {
     /// Returns a standby's ID, its name and whether it could take over.
     fn rate(&self, standby: Standby) -> (NodeId, String, Fitness) {
         let is_own = standby.id == self.cx.cluster.node_id();
-        // A peer that has never described itself is not known to be ready. Wire version 4 has no way to do so.
-        let is_known = is_own
-            || self.machine.last_view(&standby.id).is_some()
-            || self.machine.outdated_peers().any(|peer| *peer == standby.id);
+        // A peer that has never described itself is not known to be ready.
+        let is_known = is_own || self.machine.last_view(&standby.id).is_some();
         let fitness = match standby.obstacle {
             None if standby.proof == Some(RestoreProof::Pending) => Fitness::Unproven,
             None if is_known => Fitness::Ready,

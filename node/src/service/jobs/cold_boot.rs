@@ -39,11 +39,9 @@ impl Attempts {
         let (term, seq) = (origin.parent, origin.seq);
         let snapshot = Some(Held { term, seq });
         let summary = SnapshotSummary { id, term, origin: None, seq, durable: false, whole: true };
-        // A node of an older version does not say whether it has tried.
-        let is_last = !machine.outdated_peers().any(|peer| machine.reaches(peer))
-            && machine
-                .views(now_ms)
-                .all(|(_, view)| view.lifecycle.cannot_run || view.lifecycle.cannot_resume == snapshot);
+        let is_last = machine
+            .views(now_ms)
+            .all(|(_, view)| view.lifecycle.cannot_run || view.lifecycle.cannot_resume == snapshot);
         self.decide(snapshot, is_allowed && !machine.has_descendant(now_ms, summary), is_last)
     }
 

@@ -6,7 +6,7 @@ use sustain_base::error_chain;
 use sustain_failover::branches::PeerAnswer;
 use sustain_failover::handover::target::withdrawal;
 use sustain_failover::{Input, Machine};
-use sustain_gossip::{ErrorKind, RequestError};
+use sustain_gossip::ErrorKind;
 use sustain_log::Position;
 use sustain_proto::wire::{BranchReport, Call, Cursor, Reply, Request, Response};
 use sustain_proto::{NodeId, Term, TermOrigin};
@@ -72,21 +72,16 @@ pub(crate) fn request_view(cx: &Context, peer: NodeId, cursor: Cursor) {
 fn view(cx: &Context, peer: NodeId, cursor: Cursor, timeout: Duration) -> impl Future<Output = bool> + use<> {
     let (cluster, inbox, service) = (cx.cluster.clone(), cx.inbox.clone(), cx.service.clone());
     async move {
-        let mut reply = cluster.call(peer, service.clone(), Call::AnnotatedView(cursor), timeout).await;
-        if matches!(reply, Err(RequestError::Unspoken { .. })) {
-            reply = cluster.call(peer, service, Call::View(cursor), timeout).await;
-        }
+        let reply = cluster.call(peer, service, Call::AnnotatedView(cursor), timeout).await;
         let (answer, addendum) = match reply {
             Ok(Reply::AnnotatedView(view, notes)) => {
                 (PeerAnswer::View(view), Addendum::Notes(Notes::decode(&notes)))
             }
-            Ok(Reply::View(view)) => (PeerAnswer::View(view), Addendum::None),
             Ok(Reply::LogEnd(term, index)) => {
                 (PeerAnswer::StorageOnly, Addendum::LogEnd(Position { term, index }))
             }
             Ok(Reply::Refused(why)) => (PeerAnswer::StorageOnly, Addendum::UnreadableLog(why)),
             Ok(Reply::NoService) => (PeerAnswer::StorageOnly, Addendum::None),
-            Err(RequestError::Unspoken { .. }) => (PeerAnswer::Outdated, Addendum::None),
             _ => return false,
         };
         let is_complete = !matches!(addendum, Addendum::UnreadableLog(_));

@@ -141,7 +141,6 @@ impl Uplink {
         drop(self.entry.is_used.subscribe().wait_for(|is_used| *is_used).await);
         match self.cluster.open_tunnel(upstream.term.node, self.service.clone(), id).await {
             Ok(stream) => Ok(Some(Box::new(stream))),
-            Err(RequestError::Unspoken { .. }) => Ok(None),
             Err(RequestError::Refused { reason, .. }) if reason == NO_GATEWAY => Ok(None),
             Err(error) => Err(io::Error::other(error)),
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sustain_failover::pacing::PaceSettings;
 use sustain_gossip::Cluster;
-use sustain_proto::{Capability, RegionName, ServiceName};
+use sustain_proto::{RegionName, ServiceName};
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
@@ -58,10 +58,10 @@ impl VmSettings {
     /// The spec with which to start the VM now.
     pub(crate) fn machine(&self) -> MachineSpec {
         let mut spec = self.spec.clone();
-        if !self.network.may_have_gateway(self.store.format()) {
+        if !self.network.may_have_gateway() {
             spec.gateway = None;
         }
-        spec.allows_scsi_drive = self.store.capabilities().has(Capability::ScsiDrive);
+        spec.allows_scsi_drive = true;
         spec
     }
 

@@ -3,7 +3,6 @@
 //! The envelope is the common one ([`sustain_proto::encode`]). A message has at most [`BULK_FRAME_BYTES_MAX`] bytes,
 //! and each list's length is checked during decoding.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +11,7 @@ use sustain_proto::{CodecError, Format, Held, NodeId, PackPage, ServiceName, Ter
 
 use super::catalog::{Catalog, Entry, Version};
 use super::claims::Claim;
-use super::message::{Message, RECEIPTS};
+use super::message::Message;
 use super::part::Pack;
 use super::progress::Receipt;
 use crate::limits;
@@ -62,26 +61,6 @@ impl From<Message> for Frame {
 }
 
 impl Frame {
-    /// The frame as sent to a peer of wire `version`; `None` if that version has no equivalent.
-    pub(crate) fn in_version(&self, version: u16) -> Option<Cow<'_, Self>> {
-        match self {
-            Self::Receipt(receipt) if version < RECEIPTS => {
-                Some(Cow::Owned(Message::Report(receipt.report.clone()).into()))
-            }
-            Self::Receipt(_) => Some(Cow::Borrowed(self)),
-            Self::Message(Message::Catalog(page))
-                if version < RECEIPTS
-                    && page.catalog.entries.iter().any(|entry| entry.is_format_2() || entry.is_staged()) =>
-            {
-                None
-            }
-            Self::Message(message) => message.in_version(version).map(|message| match message {
-                Cow::Borrowed(_) => Cow::Borrowed(self),
-                Cow::Owned(message) => Cow::Owned(message.into()),
-            }),
-        }
-    }
-
     pub(crate) fn encode(&self) -> Result<Vec<u8>, CodecError> {
         match self {
             Self::Message(message) => encode(message),

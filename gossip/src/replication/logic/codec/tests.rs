@@ -1,6 +1,5 @@
 //! The encoding of replication messages.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use sustain_proto::{Cut, Held, PackId, Signature, SnapshotId, TermOrigin};
@@ -99,18 +98,6 @@ pub(crate) fn one_of_each() -> Vec<Message> {
         Message::Counted { service: service(), term: term(), life: 2, number: 3, spread_to: 4 },
         Message::SignedClaims { claims: vec![claim.sign(&FakeSigner(node(1)))], differing: 5 },
     ]
-}
-
-#[test]
-fn older_peers_get_unsigned_claims() {
-    let all = one_of_each();
-    let claims = all.last().unwrap();
-    assert_eq!(claims.in_version(4).as_deref(), Some(claims));
-    let Some(Message::Claims { claims: unsigned, differing: 5 }) = claims.in_version(3).map(Cow::into_owned)
-    else {
-        panic!("claims are sent to older peers");
-    };
-    assert_eq!(unsigned.len(), 1);
 }
 
 /// A message's tag is the first byte of its body, so new variants must be appended.
@@ -237,22 +224,6 @@ fn receipts_staged_entries_and_coded_pages_are_frozen() {
     let frames = [Frame::Receipt(receipt()), Frame::Receipt(plain), Message::Catalog(Box::new(page)).into()];
     assert_values("replication-frame", &frames, |it| it.encode().unwrap(), |it| Frame::decode(it).unwrap());
     assert_values("coded-page", &[packs], |it| encode_list(it).unwrap(), |it| decode_list(it).unwrap());
-}
-
-#[test]
-fn wire_version_4_gets_neither_receipts_nor_format_2() {
-    let frame = Frame::Receipt(receipt());
-    assert_eq!(Frame::decode(&frame.encode().unwrap()).unwrap(), frame);
-    assert_eq!(frame.in_version(5).as_deref(), Some(&frame));
-    assert_eq!(frame.in_version(4).as_deref(), Some(&Message::Report(receipt().report).into()));
-    let format_2 = Entry { manifest: Arc::from(&b"SUSm\x02\x00"[..]), ..entry(6, 100, 2) };
-    for (entry, is_sent) in
-        [(entry(6, 100, 2), true), (Entry::staged(&format_2, Vec::new()), false), (format_2, false)]
-    {
-        let page = Page { catalog: catalog(vec![entry]), entries: 1, since: None, kept: Ranges::default() };
-        let frame = Frame::from(Message::Catalog(Box::new(page)));
-        assert_eq!((frame.in_version(4).is_some(), frame.in_version(5).is_some()), (is_sent, true));
-    }
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn forged_claims_are_rejected() {
     for forged in [greatest(3), greatest(2)] {
         let misbehaviour_count = node.misbehaviour_count();
         node.receive(1, Message::Claims { claims: vec![forged], differing: 0 });
-        assert_eq!(node.misbehaviour_count(), misbehaviour_count, "an older peer relays unsigned claims");
+        assert_eq!(node.misbehaviour_count(), misbehaviour_count, "unsigned claims are ignored");
         node.receive(
             1,
             Message::SignedClaims { claims: vec![forged.sign(&FakeSigner(id(1)))], differing: 0 },

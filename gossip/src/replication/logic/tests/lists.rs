@@ -23,11 +23,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let node = |me| {
-            let mut node = Node::in_cluster(me, 3, ReplicatorConfig::default());
-            (0..3).for_each(|other| node.replicator.set_wire_version(id(other), 5));
-            node
-        };
+        let node = |me| Node::in_cluster(me, 3, ReplicatorConfig::default());
         let (lists, levels, sent, held_back) = Default::default();
         let (nodes, disks) = ((0..3).map(node).collect(), vec![BTreeSet::new(); 3]);
         Self {
@@ -433,23 +429,6 @@ fn room_follows_the_format_of_the_entries() {
     assert!((1..=limits::CATALOG_BYTES_MAX / 2).contains(&(fitting * codec::entry_bytes(&large))));
     let new = Entry { manifest: [b"SUSm", &large.manifest[..]].concat().into(), ..large };
     assert!(Room::default().fits(std::iter::repeat_n(&new, 2 * fitting)));
-}
-
-/// Regression: replicas skipped snapshots that a successor with wire version 4 would have waited for.
-#[test]
-fn replicas_fetch_in_order_while_a_member_speaks_wire_version_4() {
-    for (version, expected) in [(5, 4), (4, 2)] {
-        let mut cluster = Cluster::new();
-        let (first, base) = (term(1, 0), entry(term(1, 0), 1, 0, vec![pack(1)]));
-        cluster.publish(first, &[&base]);
-        (1..3).for_each(|node| cluster.nodes[node].replicator.set_wire_version(id(3 - node as u8), version));
-        cluster.is_held_back = Box::new(|_| true);
-        let deltas = [2, 3, 4].map(|seq| delta(&base, first, seq, &[seq]));
-        cluster.publish(first, &[&base, &deltas[0], &deltas[1], &deltas[2]]);
-        cluster.wait(2_500);
-        let essential = cluster.nodes[0].replicator.essential(&branch(1, 0));
-        assert_eq!(essential, [base.id, deltas[expected - 2].id].into(), "wire version {version}");
-    }
 }
 
 #[test]

@@ -132,8 +132,6 @@ pub(super) enum PeerState {
     Unreachable(Option<String>),
     /// Unreachable after it was drained.
     SwitchedOff,
-    /// Reachable, but of a release that cannot describe itself.
-    Older,
     /// Reachable, but it did not answer the question for this reason.
     Silent(String),
     Described {

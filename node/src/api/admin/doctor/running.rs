@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sustain_base::error_chain;
-use sustain_gossip::{Cluster, PacketSizes, PeerStatus, RequestError};
+use sustain_gossip::{Cluster, PacketSizes, PeerStatus};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::{Call, Reply};
 use tokio::task::JoinSet;
@@ -133,7 +133,6 @@ async fn state_of(cluster: &Cluster, status: &PeerStatus) -> PeerState {
             }
         }
         Ok(_) => PeerState::Silent("its reply is invalid".to_owned()),
-        Err(RequestError::Unspoken { .. }) => PeerState::Older,
         Err(error) => PeerState::Silent(error_chain(&error)),
     }
 }

@@ -97,16 +97,9 @@ pub(super) async fn definition(state: Arc<AdminState>, call: ServiceCall) -> Res
     editable(&state, &call.service)
 }
 
-pub(super) async fn check_sync(state: Arc<AdminState>, call: ServiceCall) -> Result<(), Failure> {
-    preflight::members_can_sync(&state, &call.service).await
-}
-
-pub(super) async fn check_clients(state: Arc<AdminState>, call: ServiceCall) -> Result<(), Failure> {
-    let refusal = format!(
-        "{} cannot have real client addresses, UDP forwards, the PROXY protocol or a connection limit",
-        call.service
-    );
-    preflight::members_are_current(&state, &call.service, &refusal).await
+/// Answers the documented routes that ask whether all members support a setting. Every member that can connect does.
+pub(super) async fn check_members(_: Arc<AdminState>, _: ServiceCall) -> Result<(), Failure> {
+    Ok(())
 }
 
 pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed, Failure> {
@@ -118,7 +111,6 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     }
     let refused = |what| Failure::new(exit::USAGE, format!("cannot change {name}: {what}"));
     spec.check_change(&old).map_err(refused)?;
-    spec.check_readable(state.store.capabilities())?;
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
@@ -130,11 +122,8 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     }
     let former = old.resolve().durability;
     // A member that misses a switch to a stronger mode could take over with the weaker one.
-    if settings.durability.has_log() && settings.durability != former && !former.logs_memory() {
-        preflight::members_can_sync(&state, &name).await?;
-        if !force {
-            preflight::all_members_reachable(&state, &name).await?;
-        }
+    if settings.durability.has_log() && settings.durability != former && !former.logs_memory() && !force {
+        preflight::all_members_reachable(&state, &name).await?;
     }
     if !settings.durability.has_log() && old.resolve().durability.has_log() {
         applied(&state, &definition).await;

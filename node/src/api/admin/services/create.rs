@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use sustain_base::error_chain;
 use sustain_failover::Role;
-use sustain_proto::Capability;
 use sustain_store::Progress;
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
@@ -84,8 +83,7 @@ async fn run(
     spec.service.first_server.clone_from(&state.config.name);
     spec.options.public.get_or_insert(false);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
-    // A node of an older release could not read the key.
-    if spec.settings().reboots_by_default() && state.store.capabilities().has(Capability::AutoReboot) {
+    if spec.settings().reboots_by_default() {
         spec.hardware.auto_reboot.get_or_insert(true);
     }
     let warnings = check_boot(state, &mut spec).await?;

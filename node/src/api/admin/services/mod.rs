@@ -23,8 +23,8 @@ pub(super) fn register(handlers: &mut Handlers) {
     handlers.query(routes::DEFINITION, change::definition);
     handlers.post(routes::CHECK_SERVICE, create::check);
     handlers.post(routes::FORECAST, change::forecast);
-    handlers.query(routes::CHECK_SYNC, change::check_sync);
-    handlers.query(routes::CHECK_CLIENTS, change::check_clients);
+    handlers.query(routes::CHECK_SYNC, change::check_members);
+    handlers.query(routes::CHECK_CLIENTS, change::check_members);
     handlers.upload(routes::CREATE_SERVICE, create::create);
     handlers.query(routes::CREATE_PROGRESS, create::progress);
     handlers.post(routes::SET_SERVICE, change::set);

@@ -35,7 +35,6 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
         return Err(Failure::new(exit::BUSY, what).with_hint(hint));
     }
     spec.check().map_err(|what| Failure::new(exit::USAGE, format!("cannot create {name}: {what}")))?;
-    spec.check_readable(state.store.capabilities())?;
     let settings = local(state, spec);
     name_is_free(state, name).await?;
     consent(state, &settings, None)?;
@@ -223,22 +222,11 @@ pub(super) fn ports(state: &AdminState, settings: &ResolvedService) -> Result<()
     Ok(())
 }
 
-/// Checks that all members understand definitions, and that enough are reachable for the service to start.
+/// Checks that enough members are reachable for the service to start.
 async fn members(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
     let (name, members) = (&settings.name, state.definitions.members(&settings.name).await);
-    let named = |wanted: MemberState| {
-        members
-            .iter()
-            .filter(|member| member.state == wanted)
-            .map(|member| member.name.as_str())
-            .collect::<Vec<_>>()
-    };
-    let (outdated, unreachable) = (named(MemberState::Unsupported), named(MemberState::Unreachable));
-    if !outdated.is_empty() {
-        let what = format!("cannot create {name}: an older version runs on {}", outdated.join(", "));
-        return Err(Failure::new(exit::USAGE, what)
-            .with_hint("upgrade all nodes first, or use `snapctl service add`"));
-    }
+    let unreachable = members.iter().filter(|member| member.state == MemberState::Unreachable);
+    let unreachable: Vec<&str> = unreachable.map(|member| member.name.as_str()).collect();
     let (all, reachable) = (members.len(), members.len() - unreachable.len());
     if 2 * reachable < all + usize::from(settings.needs_quorum()) {
         let what = format!("cannot create {name}: only {reachable} of {all} nodes are reachable");
@@ -246,27 +234,6 @@ async fn members(state: &AdminState, settings: &ResolvedService) -> Result<(), F
         return Err(Failure::new(exit::UNREACHABLE, what).with_hint(hint));
     }
     Ok(())
-}
-
-/// Checks that all reachable members have the checkpoint log.
-pub(super) async fn members_can_sync(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
-    members_are_current(state, name, &format!("the durability of {name} cannot be sync")).await
-}
-
-/// Checks that no reachable member speaks wire version 4, which has no definitions, checkpoint log or tunnels.
-pub(super) async fn members_are_current(
-    state: &AdminState,
-    name: &ServiceName,
-    refusal: &str,
-) -> Result<(), Failure> {
-    let members = state.definitions.members(name).await.into_iter();
-    let outdated = members.filter(|member| member.state == MemberState::Unsupported);
-    let outdated: Vec<String> = outdated.map(|member| member.name).collect();
-    if outdated.is_empty() {
-        return Ok(());
-    }
-    let what = format!("{refusal}: an older version (wire version 4) runs on {}", outdated.join(", "));
-    Err(Failure::new(exit::USAGE, what).with_hint("upgrade all nodes first"))
 }
 
 /// Checks that every member will learn that a service becomes synchronous. One that does not may take over with a

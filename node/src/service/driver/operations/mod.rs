@@ -254,15 +254,6 @@ impl Driver {
     fn admit(&self, goal: Goal) -> Result<(), Failure> {
         let refusal =
             |code, why: &str| Failure::new(code, format!("cannot {} {}: {why}", verb(goal), self.cx.service));
-        let is_forced = matches!(goal, Goal::Start | Goal::RollBack { force: true, .. });
-        let outdated = if is_forced { None } else { self.machine.outdated_peers().next() };
-        if let Some(peer) = outdated {
-            let why = format!(
-                "{} runs an older version, which could not take over afterwards",
-                self.cx.names.of(peer)
-            );
-            return Err(refusal(exit::FAILURE, &why).with_hint("upgrade that node first"));
-        }
         if matches!(goal, Goal::Update(_)) && self.local.is_off {
             let hint = format!("`snapctl service start {}` starts it", self.cx.service);
             return Err(refusal(exit::FAILURE, "it is stopped").with_hint(hint));

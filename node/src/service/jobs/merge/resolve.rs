@@ -95,10 +95,6 @@ impl Resolver {
         force: bool,
         answer: oneshot::Sender<Reply>,
     ) {
-        if let Some(peer) = machine.outdated_peers().next().filter(|_| !force) {
-            let reason = format!("{} runs an older version: upgrade it first", cx.names.of(peer));
-            return drop(answer.send(Reply::Refused(reason)));
-        }
         let term = machine.following().filter(|_| self.command.is_none()).ok_or(Refusal::Busy);
         match term.and_then(|term| Ok((term, machine.resolve(cx.now_ms(), keep, force)?))) {
             Ok((term, restored)) => {

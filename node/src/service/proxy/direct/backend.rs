@@ -50,7 +50,7 @@ pub(crate) async fn serve_forwarded(
         Err(_) => return incoming.refuse(NO_PRIMARY).await,
     };
     let ports = &if incoming.is_probe() { ports.ungated() } else { ports.clone() };
-    // A peer with wire version 4 does not tell the address.
+    // A plain `Connect` does not tell the address.
     let address = incoming.address().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
     let connect = async {
         if ports.gateway().is_some()

@@ -12,7 +12,6 @@
 use std::time::Duration;
 
 use sustain_failover::write_back::WriteBackWait;
-use sustain_proto::Capability;
 
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
@@ -76,8 +75,7 @@ impl Running {
             return None;
         }
         let is_possible = self.coverage.has_cuts()
-            || (self.settings.store.capabilities().has(Capability::DiskMode)
-                && self.vm.hardware().is_none_or(|hardware| hardware.disk_bytes.is_some()));
+            || self.vm.hardware().is_none_or(|hardware| hardware.disk_bytes.is_some());
         is_possible.then_some(period)
     }
 

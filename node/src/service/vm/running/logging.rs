@@ -4,11 +4,9 @@
 //! change, a snapshot is read from the VM, and the log begins anew there. No checkpoint is taken in between, so a
 //! snapshot that the log does not name is later than all of its entries.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use parking_lot::Mutex;
 use sustain_base::error_chain;
 use sustain_failover::pacing::Taken;
 use sustain_failover::throttle::ThrottleCause;

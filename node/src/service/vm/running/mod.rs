@@ -23,8 +23,8 @@ use sustain_failover::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use sustain_failover::throttle::Throttle;
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
-    Capabilities, Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions,
-    RebasePolicy, Retention, SnapshotInfo, Store,
+    Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
+    SnapshotInfo, Store,
 };
 use sustain_vmdriver::{
     GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, SnapshotTimings, Vm, VmState, WakeReport,
@@ -817,7 +817,7 @@ impl Running {
         let store = self.settings.store.clone();
         let service = self.settings.service.clone();
         let is_lonely = occasion == Occasion::Collection && !self.settings.signals.has_peers();
-        let is_staged = !is_lonely && self.may_stage() && store.format().allows_staging();
+        let is_staged = !is_lonely && self.may_stage();
         let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
         match BackgroundRebase::start(
             store,

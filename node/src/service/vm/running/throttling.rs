@@ -5,7 +5,6 @@ use sustain_base::error_chain;
 use sustain_failover::cpu::Demand;
 use sustain_failover::throttle::{Decision, Load, Sample, Sampling, ThrottleCause, WriteLoad};
 use sustain_log::limits::{PAGE_BYTES, UNSAVED_CHUNKS_MAX};
-use sustain_proto::Capability;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
 use super::coverage::Coverage;
@@ -68,8 +67,7 @@ impl Running {
 
     /// Whether the next checkpoint may encode pages as copies of others.
     pub(super) fn has_copies(&self) -> bool {
-        self.settings.store.capabilities().has(Capability::Copies)
-            && self.log().backlog().is_none_or(|backlog| backlog.copied_bytes < COPIED_BYTES_MAX)
+        self.log().backlog().is_none_or(|backlog| backlog.copied_bytes < COPIED_BYTES_MAX)
     }
 
     /// What awaits replication. None unless checkpoints can carry the guest's changes to a quorum.
@@ -106,7 +104,7 @@ impl Running {
             writes: self.log().disk.writes(),
             awaits_saving,
             sends_memory: matches!(self.coverage, Coverage::Loading { .. }),
-            has_ranges: self.is_streaming() && self.has_ranges(),
+            has_ranges: self.is_streaming(),
             is_bulk: recorder.as_ref().is_some_and(|recorder| recorder.is_bulk),
         })
     }

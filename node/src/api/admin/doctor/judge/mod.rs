@@ -351,7 +351,6 @@ fn peer(Peer { name, address, path, state, packets }: &Peer) -> Finding {
             format!("{name} at {address} is drained and unreachable"),
             format!("after its maintenance, start it and run `snapctl undrain {}`", quoted(name)),
         ),
-        PeerState::Older => Finding::warning("peer", format!("{reached} runs an older release"), upgrade),
         PeerState::Silent(why) => Finding::warning(
             "peer",
             format!("{reached} did not answer: {why}"),

@@ -165,7 +165,6 @@ fn fixes_quote_their_paths() {
 #[test]
 fn peers_must_be_reachable_and_of_the_same_release() {
     assert_fault("peer", Level::Failure, "UDP port 7400", with_peer(PeerState::Unreachable(None)));
-    assert_fault("peer", Level::Warning, "same release", with_peer(PeerState::Older));
     let newer = PeerState::Described { version: "99.0.0".to_owned(), offset_ms: 0, round_trip_ms: 0 };
     assert_fault("peer", Level::Warning, "same release", with_peer(newer));
     assert_fault("peer", Level::Warning, "snapctl invite", |facts| facts.peers = Some(Vec::new()));

@@ -1,23 +1,19 @@
-//! Restricts the wire versions to those that can carry the store's format and the cluster's capabilities.
+//! Restricts the wire versions to those that can carry the cluster's capabilities.
 
 use std::sync::Arc;
 
 use sustain_base::error_chain;
 use sustain_proto::wire::Versions;
 use sustain_proto::{Capability, CapabilitySet};
-use sustain_store::{Capabilities, Store};
+use sustain_store::Store;
 
 use super::Layers;
 use crate::limits;
 
-/// The first wire version that carries store format 2.
-const FORMAT_2_SINCE: u16 = 5;
-
 /// Those of `supported` that a node with this store may speak. An older peer could neither replicate its snapshots
 /// nor take over from them, so it is refused and told to upgrade.
-pub(super) fn versions(supported: Versions, store: &Store) -> Versions {
-    let for_store = if store.format().admits_wire_version_4() { supported.least() } else { FORMAT_2_SINCE };
-    let least = store.capabilities().iter().map(Capability::since).fold(for_store, u16::max);
+pub(super) fn admitted(supported: Versions, store: &Store) -> Versions {
+    let least = store.capabilities().iter().map(Capability::since).fold(supported.least(), u16::max);
     supported.since(least).unwrap_or(supported)
 }
 
@@ -26,9 +22,8 @@ pub(super) async fn follow(layers: Arc<Layers>) {
     let net = &layers.net;
     let store = &layers.transfers.store;
     loop {
-        let is_final =
-            !store.format().admits_wire_version_4() && store.capabilities() == CapabilitySet::all();
-        if let Err(error) = net.restrict(versions(net.tuning.versions, store)) {
+        let is_final = store.capabilities() == CapabilitySet::all();
+        if let Err(error) = net.restrict(admitted(net.tuning.versions, store)) {
             tracing::warn!(error = error_chain(&error), "cannot refuse peers of an earlier release");
         }
         if is_final {
