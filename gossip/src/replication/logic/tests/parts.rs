@@ -154,7 +154,7 @@ fn unencoded_packs_are_requested_before_choosing_a_fragment() {
 #[test]
 fn deferred_peer_is_notified_of_free_slot() {
     let mut primary = Node::in_cluster(0, 5, ReplicatorConfig::default());
-    let packs: Vec<Pack> = (1..=3).map(pack).collect();
+    let packs: Vec<Pack> = (0..=crate::limits::SERVED_PER_PEER as u64).map(pack).collect();
     primary.retain(term(1, 0), 1, vec![entry(term(1, 0), 1, 100, packs.clone())]);
     let ask = |(request, pack): (u64, &Pack)| {
         let missing = Ranges::whole(pack.bytes);
@@ -165,7 +165,8 @@ fn deferred_peer_is_notified_of_free_slot() {
         matches!(action, Action::Send { message: Message::Refuse { why: Refusal::Busy, .. }, .. })
     };
     assert_eq!(answers.iter().filter(is_busy).count(), 1);
-    let message = Message::Have { part: packs[2].whole(), ranges: Ranges::whole(packs[2].bytes) };
+    let deferred = packs.last().unwrap();
+    let message = Message::Have { part: deferred.whole(), ranges: Ranges::whole(deferred.bytes) };
     let actions = primary.handle_event(Event::Served { to: id(1), request: 1 });
     assert!(actions.contains(&Action::Send { to: id(1), message }), "{actions:?}");
 }
