@@ -67,9 +67,8 @@ pub const CATCH_UP_MS: u64 = 2_000;
 /// How long a voter may be unable to follow the log before another member replaces it.
 pub const VOTER_AWAY_MS: u64 = 30_000;
 
-/// Obsolete bytes in a file of log format 1 or 2 before it is rewritten. Half of it covers the spare slots of a new
-/// file of segments.
-pub const FILE_SLACK_BYTES: u64 = 8 << 20;
+/// What a new file takes at most beyond its entries, for its tables and spare slots.
+pub(crate) const FILE_SLACK_BYTES: u64 = 4 << 20;
 
 /// The size of a segment of a log's file.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 10;

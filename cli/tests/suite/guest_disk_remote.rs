@@ -64,19 +64,6 @@ pub(crate) fn store(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.config(node).with_file_name("store")
 }
 
-/// Starts a node with a new store of this format.
-fn start_empty(cluster: &mut Cluster, node: u8, format: StoreFormat) {
-    if format == StoreFormat::V1 {
-        let config = sustain_node::config::load(&cluster.config(node.into())).unwrap();
-        // Without this record, a node keeps format 1.
-        let _ = std::fs::remove_file(config.key_file.with_extension("format"));
-        let key = KeySource::Cluster(config.cluster_keys().unwrap());
-        let options = StoreOptions { key, create: true, ..StoreOptions::default() };
-        Store::open_as(&store(cluster, node.into()), options, format).unwrap();
-    }
-    cluster.spawn(node);
-}
-
 /// Opens a store with a node's keys.
 pub(crate) fn open_store(cluster: &Cluster, node: usize, directory: &Path) -> Store {
     let keys = sustain_node::config::load(&cluster.config(node)).unwrap().cluster_keys().unwrap();
@@ -145,21 +132,11 @@ fn service(cluster: &Cluster, node: usize) -> Option<Value> {
 #[test]
 #[ignore = "long VM test; make test-vm runs it"]
 fn guest_disk_is_read_from_peers_until_it_is_local() {
-    read_from_peers(StoreFormat::V2);
-}
-
-#[test]
-#[ignore = "long VM test; make test-vm runs it"]
-fn guest_disk_in_format_1_is_read_from_peers_and_snapshots_wait_for_it() {
-    read_from_peers(StoreFormat::V1);
-}
-
-fn read_from_peers(format: StoreFormat) {
     let bench = Bench::new();
     let payload = noise(8, PAYLOAD_MIB * MIB);
     let image = image(&bench, &payload);
     let mut cluster = cluster(&image);
-    (0..4).for_each(|node| start_empty(&mut cluster, node, format));
+    (0..4).for_each(|node| cluster.spawn(node));
     assert_eq!(cluster.server(None), 0);
     let (counted, boot) = cluster.wait("the guest's first response", || cluster.ask(2, "/count"));
     cluster.wait_for_durability(0);
@@ -175,7 +152,7 @@ fn read_from_peers(format: StoreFormat) {
     // quarantine that, and offer no snapshot.
     let config = std::fs::read_to_string(cluster.config(1)).unwrap();
     std::fs::write(cluster.config(1), config + "\n[share]\nstorage = \"1MiB\"\n").unwrap();
-    start_empty(&mut cluster, 1, format);
+    cluster.spawn(1);
     assert_eq!(cluster.server(Some(0)), 1);
 
     // The whole disk is readable except the corrupt MiB, although its pack cannot be fetched complete.
@@ -186,15 +163,8 @@ fn read_from_peers(format: StoreFormat) {
     assert!(status["bytes_left"].as_u64().unwrap() > 0, "{status}");
     let path = cluster.config(1).with_file_name("log");
     let log = || std::fs::read_to_string(&path).unwrap();
-    if format == StoreFormat::V1 {
-        assert_eq!(status["snapshots_taken"], 0, "a new base was started: {status}");
-        assert!(status["snapshot_age_ms"].as_u64().unwrap() > 0, "{status}");
-        cluster.wait("the reason", || log().contains("the rest of snapshot").then_some(()));
-    } else {
-        cluster.wait("a snapshot", || {
-            service(&cluster, 1)?["snapshots_taken"].as_u64().filter(|taken| *taken > 0)
-        });
-    }
+    cluster
+        .wait("a snapshot", || service(&cluster, 1)?["snapshots_taken"].as_u64().filter(|taken| *taken > 0));
 
     // The old primary returns with an intact copy.
     cluster.spawn(0);
@@ -204,7 +174,7 @@ fn read_from_peers(format: StoreFormat) {
         .map(|event| log().find(event).unwrap());
     assert!(events.is_sorted(), "{events:?}");
     let waits = log().matches("snapshots are skipped: the rest of snapshot").count();
-    assert_eq!(waits, usize::from(format == StoreFormat::V1), "{}", log());
+    assert_eq!(waits, 0, "{}", log());
 
     // Snapshots continue from the restored one, and survive the next failure.
     cluster.wait_for_durability(1);

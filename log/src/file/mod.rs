@@ -1,4 +1,4 @@
-//! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until the cluster allows those.
+//! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until its next request.
 
 mod bad_blocks;
 pub(crate) mod frame;
@@ -22,7 +22,6 @@ use self::frame::UNREADABLE;
 use self::packs::Packs;
 use self::segments::Segments;
 use self::table::TABLE_BYTES;
-use self::v1::Frames;
 use crate::chain::Chain;
 use crate::entry::{Entry, Position};
 use crate::limits::{FILE_SLACK_BYTES, SEGMENT_BYTES};
@@ -32,14 +31,13 @@ use crate::protocol::replica::{Approach, Record, Replica, UnsavedTail};
 /// How the file relates to the replica in memory.
 #[derive(Debug)]
 enum Storage {
-    /// The file is absent or may differ, so it must be written anew.
+    /// The file is absent, may differ or has the earlier layout, so it must be written anew.
     Unwritten,
     /// An operation on a file of segments has failed, so that file must be read again. Its frames must reach the
     /// address up to which this process has used them.
     Unread {
         end: u64,
     },
-    Frames(Frames),
     Segments(Box<Segments>),
 }
 
@@ -53,8 +51,6 @@ pub struct LogFile {
     pub(crate) replica: Replica,
     /// The incarnation that the replica takes if it finds its file damaged.
     next_incarnation: u64,
-    /// Whether the file has segments, or gets them with its next change.
-    pub(crate) has_segments: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) slack_bytes: u64,
     reset: Option<&'static str>,
@@ -94,7 +90,6 @@ impl LogFile {
             storage: Storage::Unread { end: 0 },
             replica: Replica::new(incarnation),
             next_incarnation: incarnation,
-            has_segments: false,
             segment_bytes: SEGMENT_BYTES,
             slack_bytes: FILE_SLACK_BYTES,
             reset: None,
@@ -113,9 +108,8 @@ impl LogFile {
             opened => opened?,
         };
         if !is_segmented(&*file)? {
-            return Ok(Frames::read(file, replica, self.place)?.map(Storage::Frames));
+            return Ok(v1::read(&*file, replica, self.place)?.map(|()| Storage::Unwritten));
         }
-        self.has_segments = true;
         Ok(match Segments::read(file, self.packs(), replica, self.place, end)? {
             // An append would fail at such a block.
             Ok(segments) if segments.has_bad_blocks => Ok(Storage::Unwritten),
@@ -155,7 +149,6 @@ impl LogFile {
     fn settle(&mut self) -> io::Result<()> {
         let settled = match &mut self.storage {
             Storage::Unwritten | Storage::Unread { .. } => return Ok(()),
-            Storage::Frames(frames) => frames.settle(),
             Storage::Segments(segments) => segments.settle(),
         };
         settled.and_then(|()| self.disk.sync_folder(self.folder())).inspect_err(|_| self.distrust())?;
@@ -178,14 +171,14 @@ impl LogFile {
     pub fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
         match &self.storage {
             Storage::Segments(segments) => segments.complete_pack(id),
-            Storage::Unwritten | Storage::Unread { .. } | Storage::Frames(_) => None,
+            Storage::Unwritten | Storage::Unread { .. } => None,
         }
     }
 
     /// Records that an operation on the file has failed.
     fn distrust(&mut self) {
         self.storage = match &self.storage {
-            Storage::Unwritten | Storage::Frames(_) => Storage::Unwritten,
+            Storage::Unwritten => Storage::Unwritten,
             Storage::Unread { end } => Storage::Unread { end: *end },
             Storage::Segments(segments) => Storage::Unread { end: segments.end() },
         };
@@ -228,11 +221,6 @@ impl LogFile {
     ) -> io::Result<Option<UnsavedTail>> {
         self.recover()?;
         self.loading(|replica| load_tail(replica.displaced_tail(request, held)))
-    }
-
-    /// Moves a replica's file to log format 3 with its next change. Earlier releases cannot read it afterwards.
-    pub const fn allow_segments(&mut self) {
-        self.has_segments = true;
     }
 
     fn folder(&self) -> &Path {
@@ -280,9 +268,6 @@ impl LogFile {
         let is_usable = match &self.storage {
             Storage::Unwritten | Storage::Unread { .. } => false,
             _ if record.is_none() => true,
-            Storage::Frames(frames) => {
-                !self.has_segments && !frames.is_cluttered(&self.replica, self.slack_bytes)
-            }
             Storage::Segments(segments) => {
                 !segments.is_cluttered(&self.replica) && !self.wastes_space(segments)
             }
@@ -298,7 +283,7 @@ impl LogFile {
     /// new file.
     fn wastes_space(&self, segments: &Segments) -> bool {
         let file_bytes = segments.file_bytes();
-        let needed_bytes = self.replica.chain.as_ref().map_or(0, Chain::bytes) as u64 + self.slack_bytes / 2;
+        let needed_bytes = self.replica.chain.as_ref().map_or(0, Chain::bytes) as u64 + self.slack_bytes;
         file_bytes > 4 * needed_bytes
             && self
                 .disk
@@ -310,11 +295,6 @@ impl LogFile {
         match &mut self.storage {
             Storage::Unwritten | Storage::Unread { .. } => Err(io::Error::other("its file is not open")),
             Storage::Segments(segments) => segments.append(record, &mut self.replica),
-            Storage::Frames(frames) => {
-                frames.append(&record)?;
-                self.replica.apply(record);
-                Ok(())
-            }
         }
     }
 
@@ -341,16 +321,11 @@ impl LogFile {
         let temporary = self.free_temporary()?;
         let write = || {
             let file = self.disk.create(&temporary)?;
-            let written = if self.has_segments {
-                let (segments, replica) =
-                    Segments::create(file, self.packs(), &self.replica, self.place, self.segment_bytes)?;
-                (Storage::Segments(Box::new(segments)), replica)
-            } else {
-                (Storage::Frames(Frames::create(file, &self.replica, self.place)?), self.replica.clone())
-            };
+            let (segments, replica) =
+                Segments::create(file, self.packs(), &self.replica, self.place, self.segment_bytes)?;
             self.disk.rename(&temporary, &self.path)?;
             self.disk.sync_folder(self.folder())?;
-            Ok(written)
+            Ok((Storage::Segments(Box::new(segments)), replica))
         };
         (self.storage, self.replica) =
             write().inspect_err(|_: &io::Error| drop(self.disk.remove(&temporary)))?;

@@ -147,11 +147,13 @@ impl Pair {
         let mut leader = Leader::new(0, term(1), vec![Voter { node: node(0), incarnation: INCARNATION }], 0);
         leader.restart_at(snapshot(1));
         let mut log = open(&disk, INCARNATION).unwrap();
-        log.has_segments = has_segments;
         log.segment_bytes = 4 * BLOCK;
         let mut pair = Self { disk, leader, log };
         for _ in 0..8 {
             assert!(pair.append());
+        }
+        if !has_segments {
+            super::write_earlier_layout(&pair.disk.0, &pair.log.replica);
         }
         pair
     }

@@ -8,7 +8,7 @@ use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{PackId, Term};
 
 use super::simulated_disk::{Fault, Random, Simulated};
-use super::{PATH, empty_disk, node, open, open_unsegmented, snapshot, summary, term};
+use super::{PATH, empty_disk, node, open, snapshot, summary, term, write_earlier_layout};
 use crate::chain::Chain;
 use crate::entry::{Hash, Voter};
 use crate::file::LogFile;
@@ -45,7 +45,7 @@ fn requests_with_pieces() -> Vec<Request> {
 /// `payload` gets the counter of the term, the number of the entry in it, and a size.
 fn requests_of(payload: fn(u64, u8, usize) -> Vec<u8>) -> Vec<Request> {
     let (mut log, mut requests) =
-        (open_unsegmented(&empty_disk(), INCARNATION), vec![Request::Promise { term: term(1) }]);
+        (open(&empty_disk(), INCARNATION), vec![Request::Promise { term: term(1) }]);
     let mut exchange = |leader: &mut Leader, log: &mut LogFile| {
         while let Some(request) = leader.request_for(node(0)) {
             leader.replied(node(0), log.handle(&request, &held()));
@@ -97,7 +97,7 @@ pub(super) fn handle(log: &mut LogFile, requests: &[Request]) -> usize {
 
 /// Returns false if the run has fewer calls. After the fault, the process continues or is restarted, perhaps meets a
 /// second fault, and loses power.
-/// The file gets segments before the request with the number `upgrade`, or never.
+/// The requests before the number `upgrade` are in a file of log format 2.
 fn survives(
     requests: &[Request],
     expected: &[Contents],
@@ -106,17 +106,15 @@ fn survives(
     fault: Fault,
     seed: u64,
 ) -> bool {
-    let (disk, mut random) = (empty_disk(), Random::new(seed * 1_000 + call));
+    let disk = if upgrade == 0 { empty_disk() } else { written(&requests[..upgrade]) };
+    let mut random = Random::new(seed * 1_000 + call);
     let handle = |log: &mut LogFile, numbers: Range<usize>| {
-        let succeeds = |number: &usize| {
-            log.has_segments |= *number >= upgrade;
-            handle(log, &requests[*number..=*number]) == 1
-        };
+        let succeeds = |number: &usize| handle(log, &requests[*number..=*number]) == 1;
         numbers.take_while(succeeds).count()
     };
-    let mut log = open_unsegmented(&disk, INCARNATION);
+    let mut log = open(&disk, INCARNATION);
     disk.arm(call, fault, random.below(1 << 40));
-    let mut done = handle(&mut log, 0..requests.len());
+    let mut done = upgrade + handle(&mut log, upgrade..requests.len());
     if !disk.struck() {
         return false;
     }
@@ -137,7 +135,7 @@ fn survives(
             1 => disk.disarm(),
             _ => {}
         }
-        log = open_unsegmented(&disk.process(1), INCARNATION + done as u64);
+        log = open(&disk.process(1), INCARNATION + done as u64);
         check(&log, done);
     }
     if random.below(4) > 0 {
@@ -155,10 +153,13 @@ fn fail_every_call(requests: &[Request], seeds: u64) {
     let expected = expected(requests);
     for fault in [Fault::PowerCut, Fault::Kill, Fault::Fail(EIO), Fault::Dead(EIO), Fault::Full] {
         for seed in 0..seeds {
-            for upgrade in [0, requests.len() / 2, usize::MAX] {
+            for upgrade in [0, requests.len() / 2] {
                 let survives = |call: &u64| survives(requests, &expected, upgrade, *call, fault, seed);
                 let calls = (1..).take_while(survives).count();
-                assert!(calls > 2 * requests.len() + 20, "{calls} calls include too few rewrites or tables");
+                assert!(
+                    calls > 2 * (requests.len() - upgrade) + 20,
+                    "{calls} calls include too few rewrites or tables"
+                );
             }
         }
     }
@@ -181,16 +182,18 @@ fn long_acknowledged_requests_survive_a_fault_at_every_call() {
     fail_every_call(&requests_with_pieces(), 200);
 }
 
-/// A disk with a log whose file was last rewritten before the last of these requests.
-fn written(count: usize) -> Simulated {
+/// A disk with a file of log format 2 that has the effects of these requests.
+pub(super) fn written(requests: &[Request]) -> Simulated {
+    let mut log = open(&empty_disk(), INCARNATION);
+    assert_eq!(handle(&mut log, requests), requests.len());
     let disk = empty_disk();
-    assert_eq!(handle(&mut open_unsegmented(&disk, INCARNATION), &requests()[..count]), count);
+    write_earlier_layout(&disk, &log.replica);
     disk
 }
 
 #[test]
 fn damage_before_the_last_frame_changes_the_incarnation() {
-    let disk = written(4);
+    let disk = written(&requests()[..4]);
     let bytes = std::cell::RefCell::new(Vec::new());
     disk.damage(Path::new(PATH), |file| bytes.borrow_mut().clone_from(file));
     let last = bytes.borrow().windows(8).rposition(|window| window == b"sustlog1").unwrap();
@@ -207,7 +210,7 @@ fn damage_before_the_last_frame_changes_the_incarnation() {
 #[test]
 fn a_file_without_all_frames_of_its_rewrite_changes_the_incarnation() {
     for length in [0, 20, 40] {
-        let disk = written(4);
+        let disk = written(&requests()[..4]);
         disk.damage(Path::new(PATH), |file| file.truncate(length));
         assert_eq!(open(&disk, 8).replica.incarnation, 8, "{length} bytes");
     }
@@ -215,7 +218,7 @@ fn a_file_without_all_frames_of_its_rewrite_changes_the_incarnation() {
 
 #[test]
 fn a_copied_directory_keeps_its_entries_under_a_new_incarnation() {
-    let disk = written(4);
+    let disk = written(&requests()[..4]);
     let at_place =
         |incarnation| LogFile::open(Arc::new(disk.clone()), Path::new(PATH), 2, incarnation).unwrap();
     let mut copy = at_place(8);
@@ -231,7 +234,7 @@ fn a_copied_directory_keeps_its_entries_under_a_new_incarnation() {
 #[test]
 fn a_read_error_is_not_taken_for_damage() {
     for (call, fault) in [(1, Fault::FailToRead(EIO)), (2, Fault::FailToRead(EIO)), (2, Fault::ShortRead)] {
-        let disk = written(4);
+        let disk = written(&requests()[..4]);
         disk.arm(call, fault, 0);
         let opened = LogFile::open(Arc::new(disk.clone()), Path::new(PATH), 1, 8);
         assert!(opened.is_err() || opened.unwrap().replica.incarnation == INCARNATION, "call {call}");

@@ -28,7 +28,11 @@ use sustain_proto::{Held, NodeId, SnapshotId, Term};
 use sustain_store::disk::Disk;
 
 use self::simulated_disk::Simulated;
+use crate::chain::Chain;
 use crate::file::LogFile;
+use crate::file::v1::checksummed;
+use crate::protocol::messages::encode;
+use crate::protocol::replica::{Record, Replica};
 
 const PATH: &str = "/logs/db.log";
 
@@ -62,17 +66,29 @@ fn empty_disk() -> Simulated {
     disk
 }
 
-/// Opens a replica whose file is rewritten often. One that already has segments keeps them.
-fn open_unsegmented(disk: &Simulated, incarnation: u64) -> LogFile {
+/// Opens a replica whose segments are recycled often.
+fn open(disk: &Simulated, incarnation: u64) -> LogFile {
     let mut log = LogFile::open(Arc::new(disk.clone()), Path::new(PATH), 1, incarnation).unwrap();
-    log.slack_bytes = 2_000;
+    log.slack_bytes = 1_000;
     log.segment_bytes = 1_024;
     log
 }
 
-/// Opens a replica whose segments are recycled often.
-fn open(disk: &Simulated, incarnation: u64) -> LogFile {
-    let mut log = open_unsegmented(disk, incarnation);
-    log.has_segments = true;
-    log
+/// Replaces the file with one of log format 2 that has a replica's contents. Its last frame was appended after the
+/// file had got its name.
+fn write_earlier_layout(disk: &Simulated, replica: &Replica) {
+    let frame = |message: Result<Vec<u8>, _>| checksummed(&message.unwrap());
+    let start = replica.chain.as_ref().map(|chain| chain.start().clone());
+    let mut records = vec![Record { start, ..Record::default() }];
+    for entry in replica.chain.iter().flat_map(Chain::entries) {
+        records.push(Record { entries: vec![entry.loaded().unwrap()], ..Record::default() });
+    }
+    records.push(Record { promised: replica.promised, ..Record::default() });
+    let mut bytes = frame(encode(&(replica.incarnation, 1_u64, records.len() as u64 - 1)));
+    bytes.extend(records.iter().flat_map(|record| frame(encode(record))));
+    let _ = disk.remove(Path::new(PATH));
+    let file = disk.create(Path::new(PATH)).unwrap();
+    file.write_at(0, &bytes).unwrap();
+    file.sync().unwrap();
+    disk.sync_folder(Path::new("/logs")).unwrap();
 }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_store::disk::Disk;
 
-use super::crashes::{INCARNATION, handle, requests};
+use super::crashes::{INCARNATION, handle, requests, written};
 use super::simulated_disk::{Fault, Simulated};
-use super::{PATH, empty_disk, node, open, open_unsegmented, snapshot, summary, term};
+use super::{PATH, empty_disk, node, open, snapshot, summary, term};
 use crate::chain::Chain;
 use crate::entry::{Entry, Voter};
 use crate::file::LogFile;
@@ -183,17 +183,14 @@ fn a_read_error_is_not_taken_for_damage() {
 }
 
 #[test]
-fn a_file_keeps_its_earlier_layout_until_segments_are_allowed() {
-    let disk = empty_disk();
-    let requests = requests();
-    let mut log = open_unsegmented(&disk, INCARNATION);
-    handle(&mut log, &requests[..4]);
-    let before = entries(&log);
+fn a_file_keeps_its_earlier_layout_until_its_next_request() {
+    let disk = written(&requests()[..4]);
+    let before = entries(&open(&disk, 8));
     assert!(contents(&disk).starts_with(b"sustlog1"));
     let mut log = open(&disk, 8);
     log.handle(&Request::Promise { term: term(5) }, &[]);
     assert!(contents(&disk).starts_with(MAGIC));
-    let log = open_unsegmented(&disk, 9);
-    assert!(!before.is_empty() && log.has_segments);
+    let log = open(&disk, 9);
+    assert!(!before.is_empty());
     assert_eq!((log.replica.incarnation, entries(&log)), (INCARNATION, before));
 }

@@ -283,7 +283,6 @@ impl LogReplicas {
         let is_append = matches!(request, Request::Append { .. });
         held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
         let (held, _) = held.get_or_insert_with(|| (self.complete_snapshots(service), Instant::now()));
-        file.allow_segments();
         let tail = match file.displaced_tail(request, held) {
             Ok(tail) => tail,
             Err(error) => return Ok(Some(Reply::Failed(format!("it cannot use its log: {error}")))),

@@ -34,7 +34,6 @@ pub(super) fn lines(Report { node, detail, now_ms, .. }: &Report) -> Vec<String>
         lines.push(lost.describe());
     }
     match node.store_format {
-        Some(1) => lines.push("store format 1; `snapctl upgrade` moves the cluster to format 2".to_owned()),
         Some(format) if *detail == Detail::Verbose => lines.push(format!("store format {format}")),
         _ => {}
     }
