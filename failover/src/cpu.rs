@@ -50,10 +50,10 @@ impl DemandMeter {
         let waiting_ms = times.waiting_ms.saturating_sub(self.times.waiting_ms);
         let paused_ms = times.paused_ms.saturating_sub(self.times.paused_ms);
         let available_ms = now_ms.saturating_sub(self.measured_ms + paused_ms);
-        let braked_ms = times.braked_ms.saturating_sub(self.times.braked_ms);
+        let throttled_ms = times.throttled_ms.saturating_sub(self.times.throttled_ms);
         let is_little = |wanted_ms: u64| 100 * wanted_ms <= BUSY_PERCENT * available_ms;
-        // A guest is braked because it has work, but that time says nothing about its host.
-        self.demand = if is_little(running_ms + waiting_ms + braked_ms) {
+        // A guest is throttled because it has work, but that time says nothing about its host.
+        self.demand = if is_little(running_ms + waiting_ms + throttled_ms) {
             Demand::Light
         } else if waiting_ms < STARVED_FACTOR * running_ms || is_little(running_ms + waiting_ms) {
             Demand::Busy
@@ -113,9 +113,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_braked_guest_is_busy_and_not_starved() {
+    fn a_throttled_guest_is_busy_and_not_starved() {
         let mut meter = DemandMeter::default();
-        meter.measure(300, CpuTimes { running_ms: 5, waiting_ms: 20, paused_ms: 30, braked_ms: 240 });
+        meter.measure(300, CpuTimes { running_ms: 5, waiting_ms: 20, paused_ms: 30, throttled_ms: 240 });
         assert_eq!(meter.demand(), Demand::Busy);
     }
 
@@ -123,7 +123,7 @@ mod tests {
     fn demand_is_relative_to_the_time_outside_pauses() {
         let demand = |running_ms, waiting_ms, paused_ms| {
             let mut meter = DemandMeter::default();
-            meter.measure(1_000, CpuTimes { running_ms, waiting_ms, paused_ms, braked_ms: 0 });
+            meter.measure(1_000, CpuTimes { running_ms, waiting_ms, paused_ms, throttled_ms: 0 });
             meter.demand()
         };
         assert_eq!(demand(300, 0, 0), Demand::Light);

@@ -25,7 +25,7 @@ pub enum Reply {
 
 /// The conclusion from a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Judgement {
+pub enum GuestHealth {
     /// The guest answers its probe, rightly or wrongly, or its clients.
     Alive,
     /// The guest answers, but its time to pass a first probe has just run out.
@@ -35,7 +35,7 @@ pub enum Judgement {
     Dead,
 }
 
-impl Judgement {
+impl GuestHealth {
     pub const fn is_alive(self) -> bool {
         matches!(self, Self::Alive | Self::Unready)
     }
@@ -81,13 +81,13 @@ impl Liveness {
         }
     }
 
-    pub fn probed(&mut self, now_ms: u64, reply: Reply) -> Judgement {
+    pub fn probed(&mut self, now_ms: u64, reply: Reply) -> GuestHealth {
         let serves = std::mem::take(&mut self.has_served) || now_ms < self.proven_until_ms;
         if reply == Reply::Good {
             self.failures = 0;
             self.proven_until_ms = 0;
             self.health.probed(now_ms, true);
-            return Judgement::Alive;
+            return GuestHealth::Alive;
         }
         self.failures = self.failures.saturating_add(1);
         let is_booting = !self.has_started() && self.beginning != Beginning::Restore;
@@ -95,14 +95,14 @@ impl Liveness {
         let answers = serves || (reply == Reply::Wrong && !is_unborn);
         self.has_lived |= answers;
         match self.health.probed(now_ms, answers && !is_booting) {
-            Verdict::First | Verdict::Well => Judgement::Alive,
-            Verdict::InDoubt if serves => Judgement::Alive,
-            Verdict::InDoubt => Judgement::InDoubt,
+            Verdict::First | Verdict::Well => GuestHealth::Alive,
+            Verdict::InDoubt if serves => GuestHealth::Alive,
+            Verdict::InDoubt => GuestHealth::InDoubt,
             Verdict::Sick if is_booting && self.has_lived => {
                 self.health.probed(now_ms, true);
-                Judgement::Unready
+                GuestHealth::Unready
             }
-            Verdict::Sick => Judgement::Dead,
+            Verdict::Sick => GuestHealth::Dead,
         }
     }
 }
@@ -118,7 +118,7 @@ mod tests {
             if has_client(*second) {
                 liveness.client_answered(second * 1_000);
             }
-            liveness.probed(second * 1_000, reply(*second)) == Judgement::Dead
+            liveness.probed(second * 1_000, reply(*second)) == GuestHealth::Dead
         })
     }
 
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn a_restored_guest_with_a_maintenance_page_is_saved_at_once() {
         let mut liveness = Liveness::new(0, 15_000, 3, Beginning::Restore);
-        assert_eq!(liveness.probed(0, Reply::Wrong), Judgement::Alive);
+        assert_eq!(liveness.probed(0, Reply::Wrong), GuestHealth::Alive);
         assert!(liveness.has_started());
     }
 }

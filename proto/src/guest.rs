@@ -2,14 +2,14 @@
 
 /// How far a guest is slowed down. The default does not slow it down at all.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Brake {
+pub struct ThrottleSetting {
     /// The large disk reads that are admitted between two looks. Further ones wait, and the guest's scheduler gives
     /// the processors to other work. Zero also holds back queued trims.
     pub read_bytes: Option<u64>,
     /// The input that each client may send ahead of the commits.
     pub input_bytes: Option<u64>,
-    /// The memory that each virtual processor may change until a brake is applied again.
-    pub pages: Option<PageRation>,
+    /// The memory that each virtual processor may change until a throttle setting is applied again.
+    pub pages: Option<PageQuota>,
     /// The guest has just outrun its link. It is suspended during scans, and its clock is corrected less often.
     pub is_tight: bool,
     /// The guest does not run. Its clocks continue, unlike in the pause of a snapshot.
@@ -18,10 +18,10 @@ pub struct Brake {
 
 /// A limit on first writes to pages. Beyond it, a virtual processor writes 16 MB/s for up to a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PageRation {
+pub struct PageQuota {
     /// The size of the further pages.
     pub bytes: u64,
-    /// The most that unused rations add up to.
+    /// The most that unused quotas add up to.
     pub burst_bytes: u64,
     /// Whether the start of a burst must be noticed within a tick of the host's kernel, which wakes idle processors.
     pub is_attended: bool,
@@ -59,8 +59,8 @@ pub struct CpuTimes {
     pub waiting_ms: u64,
     /// The time for which snapshots have paused the guest.
     pub paused_ms: u64,
-    /// The time for which a brake has kept them from running.
-    pub braked_ms: u64,
+    /// The time for which a throttle setting has kept them from running.
+    pub throttled_ms: u64,
 }
 
 /// A kind of change to a disk.

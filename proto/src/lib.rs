@@ -45,7 +45,7 @@ pub use group_hasher::GroupHasher;
 pub use groups::{
     GROUP_VALUE_BYTES, GroupList, GroupListError, GroupValue, PieceRange, group_count, group_value,
 };
-pub use guest::{Brake, CpuTimes, DiskChange, PageRation, Work};
+pub use guest::{CpuTimes, DiskChange, PageQuota, ThrottleSetting, Work};
 pub use hex::HexError;
 pub use ids::{ChunkId, ChunkKey, ContentHash, FragmentId, IndexRoot, KeyId, NodeId, PackId, SnapshotId};
 pub use index::SnapshotIndex;

@@ -50,7 +50,7 @@ mod sys;
 pub use command::{CommandDriver, CommandSettings, Verb};
 pub use disk::base_image::mark_disposable;
 pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
-pub use driver::brakes::{Brakes, MemorySample};
+pub use driver::throttle_control::{MemorySample, ThrottleControl};
 pub use driver::{
     ChannelEnd, CheckReport, Console, ConsoleOutput, FrozenRegion, GuestAgent, GuestCommand, GuestExit,
     GuestProgram, Hardware, Installation, KernelState, PortReader, Power, PreparedVm, ProgramOutput, Proof,

@@ -473,10 +473,10 @@ pub(crate) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two checks, which leaves the agent time for other work.
 pub(crate) const CLOCK_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Pauses per second beyond which corrections are rationed.
+/// Pauses per second beyond which corrections are limited.
 pub(crate) const CLOCK_FREQUENT_PAUSES: u32 = 12;
 
-/// The time between rationed corrections, as a multiple of the time that the last one took.
+/// The time between limited corrections, as a multiple of the time that the last one took.
 pub(crate) const CLOCK_REST_FACTOR: u32 = 20;
 
 /// The longest time between the corrections of a throttled guest. Each starts two programs, whose memory would take a
@@ -529,8 +529,8 @@ pub(crate) const FIREWALL_ROUTES_BYTES_MAX: u64 = 4 << 20;
 /// larger than this.
 pub(crate) const HELD_READ_BYTES_MIN: u32 = 64 << 10;
 
-/// How long those reads wait for a new ration, which bounds the wait if the VM's thread is busy.
-pub(crate) const READ_RATION_LIFETIME: Duration = Duration::from_secs(1);
+/// How long those reads wait for a new quota, which bounds the wait if the VM's thread is busy.
+pub(crate) const READ_QUOTA_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The chunks that queued trims may change between two checkpoints, and the steps in which they are zeroed.
 pub(crate) const TRIM_PORTION_BYTES: u64 = 4 << 20;

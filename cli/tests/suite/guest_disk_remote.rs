@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
+use sustain_proto::RegionName;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{RegionName, StoreFormat};
 use sustain_store::{KeySource, Store, StoreOptions};
 use sustain_testkit::disk_guest::fail_over_twice;
 use sustain_testkit::host::{Need, lacks};

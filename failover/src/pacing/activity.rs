@@ -2,7 +2,7 @@
 //!
 //! A snapshot includes the guest's memory, so one that follows a client's traffic has all that the client was told,
 //! whenever the guest writes it to its disk. Later disk writes mostly repeat it, or are the *housekeeping* of an idle
-//! system: a journal commit, a line in a log. Housekeeping therefore has an allowance of snapshots.
+//! system: a journal commit, a line in a log. Housekeeping therefore has a quota of snapshots.
 
 use super::{Observation, PaceSettings};
 use crate::limits::{
@@ -21,14 +21,14 @@ pub(super) struct Activity {
     written_bytes: u64,
     /// The first and the last observation of disk writes that have not paused since.
     writing_ms: Option<(u64, u64)>,
-    /// The allowance covers a snapshot of those bytes now.
+    /// The quota covers a snapshot of those bytes now.
     is_housekeeping_due: bool,
-    /// When the allowance is whole again.
+    /// When the quota is whole again.
     replenished_ms: u64,
 }
 
-/// The time in which the allowance grows by one snapshot.
-const fn allowance_ms(settings: &PaceSettings) -> u64 {
+/// The time in which the quota grows by one snapshot.
+const fn quota_ms(settings: &PaceSettings) -> u64 {
     settings.idle_interval_ms / HOUSEKEEPING_SNAPSHOTS
 }
 
@@ -67,7 +67,7 @@ impl Activity {
                 self.want(now_ms);
             }
         }
-        let credit_ms = allowance_ms(settings).saturating_mul(HOUSEKEEPING_BURST - 1);
+        let credit_ms = quota_ms(settings).saturating_mul(HOUSEKEEPING_BURST - 1);
         self.is_housekeeping_due =
             self.written_bytes > 0 && self.replenished_ms <= now_ms.saturating_add(credit_ms);
     }
@@ -83,10 +83,10 @@ impl Activity {
     /// A snapshot that began after the last observation was committed.
     pub(super) fn saved(&mut self, begun_ms: u64, settings: &PaceSettings) {
         if self.is_housekeeping_due && !self.is_wanted() {
-            self.replenished_ms = self.replenished_ms.max(begun_ms).saturating_add(allowance_ms(settings));
+            self.replenished_ms = self.replenished_ms.max(begun_ms).saturating_add(quota_ms(settings));
         } else if self.written_bytes > 0 && !self.is_housekeeping_due {
-            // It saves the writes that were waiting for the allowance, so their wait begins again.
-            let whole_ms = allowance_ms(settings).saturating_mul(HOUSEKEEPING_BURST);
+            // It saves the writes that were waiting for the quota, so their wait begins again.
+            let whole_ms = quota_ms(settings).saturating_mul(HOUSEKEEPING_BURST);
             self.replenished_ms = begun_ms.saturating_add(whole_ms);
         }
         self.wanted_ms.take_if(|at_ms| *at_ms <= begun_ms);

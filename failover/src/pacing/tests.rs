@@ -242,7 +242,7 @@ fn input_that_the_guest_may_not_have_read_is_saved_again() {
 
 /// One connection a minute, and a journal commit every 5 s because the probes are logged.
 #[test]
-fn housekeeping_has_an_allowance_and_work_has_none() {
+fn housekeeping_has_an_quota_and_work_has_none() {
     let hour_ms = 60 * MINUTE_MS;
     let every = |step_ms, sign| (MINUTE_MS + 500..hour_ms).step_by(step_ms).map(move |at_ms| (at_ms, sign));
     let count = |script: Vec<(u64, Sign)>, sees_all_traffic| {

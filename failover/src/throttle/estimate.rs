@@ -6,7 +6,7 @@
 //! page that it has cleared, so a sample ages with the guest's processor time as well.
 
 use sustain_log::limits::PAGE_BYTES;
-use sustain_proto::{Brake, Work};
+use sustain_proto::{ThrottleSetting, Work};
 
 use crate::limits::{
     REREAD_MS, UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_MAX, UNSCANNED_BYTES_THROTTLED,
@@ -42,17 +42,17 @@ pub(super) struct Estimate {
 
 impl Estimate {
     /// The sample that is needed to tell whether the changed memory exceeds `room_bytes` in a checkpoint, after the
-    /// guest has had this brake.
+    /// guest has had this throttle setting.
     pub(super) fn sampling(
         &self,
         now_ms: u64,
         work: &Work,
         room_bytes: u64,
-        brake: Brake,
+        setting: ThrottleSetting,
     ) -> Option<Sampling> {
         let unscanned_bytes = work.memory_bytes.saturating_sub(self.scanned_bytes);
-        let step_bytes = if brake.is_tight { UNSCANNED_BYTES_THROTTLED } else { UNSCANNED_BYTES_FREE };
-        let is_urgent = brake.is_tight && !brake.is_suspended && now_ms >= self.sampled_ms + REREAD_MS;
+        let step_bytes = if setting.is_tight { UNSCANNED_BYTES_THROTTLED } else { UNSCANNED_BYTES_FREE };
+        let is_urgent = setting.is_tight && !setting.is_suspended && now_ms >= self.sampled_ms + REREAD_MS;
         let scan_bytes =
             room_bytes.saturating_sub(self.encoded_bytes()).clamp(step_bytes, UNSCANNED_BYTES_MAX);
         if work.memory_bytes < room_bytes {

@@ -20,12 +20,12 @@ mod window;
 mod writes;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{Brake, PageRation, Work};
+use sustain_proto::{PageQuota, ThrottleSetting, Work};
 
 use self::estimate::Estimate;
 pub use self::estimate::{Sample, Sampling};
 pub use self::window::{Commit, CommitWindow};
-pub use self::writes::{Allowance, WriteLoad, Writes};
+pub use self::writes::{WriteLoad, WriteQuota, Writes};
 use crate::limits::{
     BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_2_BYTES_DUE,
     CHANGED_BYTES_DUE, CHANGED_CHUNKS_DUE, CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS,
@@ -38,8 +38,8 @@ const ATTENDED_POLL_MS: u64 = 4;
 const UNATTENDED_POLL_MS: u64 = 100;
 
 /// The memory that a processor may change between two looks even on the slowest link, with and without clients.
-const ATTENDED_RATION_BYTES: u64 = 1 << 20;
-const UNATTENDED_RATION_BYTES: u64 = 2 << 20;
+const ATTENDED_QUOTA_BYTES: u64 = 1 << 20;
+const UNATTENDED_QUOTA_BYTES: u64 = 2 << 20;
 
 /// While the window is nearly full, each processor may change one of this many parts of it between two looks.
 const THROTTLED_RATIONS: u64 = 128;
@@ -56,7 +56,7 @@ const ISOLATED_MS: u64 = 10_000;
 /// The time between two checkpoints that each take a portion of the guest's queued trims.
 const TRIM_INTERVAL_MS: u64 = 50;
 
-/// A brake that lasts for less than this is not reported.
+/// A throttle setting that lasts for less than this is not reported.
 const NOTICEABLE_MS: u64 = 50;
 
 /// Why the guest of a synchronous service is slowed down.
@@ -141,7 +141,7 @@ pub struct Load {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Decision {
-    pub brake: Brake,
+    pub setting: ThrottleSetting,
     /// The volume of the changes calls for a checkpoint.
     pub is_checkpoint_due: bool,
     /// Waiting output starts no checkpoint yet.
@@ -164,11 +164,11 @@ pub struct Throttle {
     decision: Decision,
     decided_ms: u64,
     /// Since when the backlog has slowed the guest down, and since when the guest has been suspended.
-    braked_ms: Option<u64>,
+    throttled_ms: Option<u64>,
     suspended_ms: Option<u64>,
     /// The last cause, and when it applied.
     shown: Option<(ThrottleCause, u64)>,
-    /// The time for which the guest was slowed down since [`Throttle::take_braked_ms`].
+    /// The time for which the guest was slowed down since [`Throttle::take_throttled_ms`].
     unreported_ms: u64,
 }
 
@@ -189,14 +189,14 @@ impl Throttle {
         self.output_ms = Some(now_ms);
     }
 
-    /// The brake for the time of a checkpoint, in which no decision is made. A guest that has nearly filled the window
-    /// must not run unwatched.
-    pub fn brake_for_checkpoint(&self, now_ms: u64) -> Option<Brake> {
+    /// The throttle setting for the time of a checkpoint, in which no decision is made. A guest that has nearly filled
+    /// the window must not run unwatched.
+    pub fn setting_for_checkpoint(&self, now_ms: u64) -> Option<ThrottleSetting> {
         let is_busy = self.busy_ms.is_some_and(|at_ms| now_ms < at_ms + BACKLOG_DELAY_MS);
-        (is_busy && self.decision.brake.is_tight).then_some(Brake {
+        (is_busy && self.decision.setting.is_tight).then_some(ThrottleSetting {
             read_bytes: Some(0),
-            is_suspended: self.decision.brake.is_suspended || self.spare_bytes == 0,
-            ..self.decision.brake
+            is_suspended: self.decision.setting.is_suspended || self.spare_bytes == 0,
+            ..self.decision.setting
         })
     }
 
@@ -243,7 +243,7 @@ impl Throttle {
             return None;
         }
         let room_bytes = self.room_bytes(now_ms, &load.backlog).min(self.due_bytes(now_ms, &load.backlog));
-        self.estimate.sampling(now_ms, &load.work, room_bytes, self.decision.brake)
+        self.estimate.sampling(now_ms, &load.work, room_bytes, self.decision.setting)
     }
 
     /// Records a sample of the changed memory of this load.
@@ -260,11 +260,11 @@ impl Throttle {
 
     /// Decides for a guest with this load. Without a load there is no log, or no quorum, that throttling could help.
     pub fn decide(&mut self, now_ms: u64, load: Option<Load>) -> Decision {
-        self.count_braked_time(now_ms);
+        self.count_throttled_time(now_ms);
         self.decision = match load {
             Some(load) if !self.is_booting(now_ms) => self.regulate(now_ms, load),
             _ => {
-                self.braked_ms = None;
+                self.throttled_ms = None;
                 self.suspended_ms = None;
                 Decision::default()
             }
@@ -273,8 +273,8 @@ impl Throttle {
     }
 
     /// Accounts for the time since the previous decision.
-    const fn count_braked_time(&mut self, now_ms: u64) {
-        if self.braked_ms.is_some() {
+    const fn count_throttled_time(&mut self, now_ms: u64) {
+        if self.throttled_ms.is_some() {
             self.unreported_ms += now_ms.saturating_sub(self.decided_ms);
         }
         self.decided_ms = now_ms;
@@ -284,7 +284,7 @@ impl Throttle {
         let portion_bytes = backlog.allowed_bytes() / 2;
         let copied_bytes = if has_copies { work.read_bytes } else { 0 };
         let unlogged_bytes = work.disk_bytes + self.estimate.encoded_bytes().saturating_sub(copied_bytes);
-        let ration_bytes = if has_copies { portion_bytes.max(READ_BYTES_DUE) } else { portion_bytes };
+        let quota_bytes = if has_copies { portion_bytes.max(READ_BYTES_DUE) } else { portion_bytes };
         // While the link has work, a later checkpoint arrives just as soon, and replaces several.
         let has_queue = backlog.unsent_bytes() >= portion_bytes;
         let holds_reads = if has_copies { backlog.copied_bytes >= COPIED_BYTES_CALM } else { has_queue };
@@ -294,7 +294,7 @@ impl Throttle {
             self.estimate.chunks(&work) >= CHANGED_CHUNKS_DUE && !self.runs_ahead(now_ms, &backlog);
         let is_large = is_scattered || work.disk_bytes + work.memory_bytes >= large_bytes;
         let has_volume =
-            is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= ration_bytes;
+            is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= quota_bytes;
         let is_early = now_ms < self.checkpoint_ms + HELD_READS_CHECKPOINT_MS;
         let is_link_busy = has_queue || (reads_await_snapshots && is_early);
         let interval_ms = if work.has_trims && !holds_reads { TRIM_INTERVAL_MS } else { IDLE_INTERVAL_MS };
@@ -303,16 +303,16 @@ impl Throttle {
         let free_bytes = self.room_bytes(now_ms, &backlog).saturating_sub(unlogged_bytes);
         self.spare_bytes = free_bytes.saturating_sub(backlog.allowed_bytes() / 4);
         let must_wait = free_bytes == 0 || awaits_saving;
-        let is_braked = must_wait || is_link_busy;
+        let is_throttled = must_wait || is_link_busy;
         let is_suspended = must_wait || is_large || (is_checkpoint_due && self.spare_bytes == 0);
         let wants_pages =
-            self.decision.brake.pages.is_some_and(|ration| work.recent_bytes >= ration.burst_bytes);
-        if is_braked || has_volume || work.wants_reads || wants_pages {
+            self.decision.setting.pages.is_some_and(|quota| work.recent_bytes >= quota.burst_bytes);
+        if is_throttled || has_volume || work.wants_reads || wants_pages {
             self.busy_ms = Some(now_ms);
         }
-        self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));
+        self.throttled_ms = is_throttled.then(|| self.throttled_ms.unwrap_or(now_ms));
         self.suspended_ms = is_suspended.then(|| self.suspended_ms.unwrap_or(now_ms));
-        if self.braked_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
+        if self.throttled_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
             let awaits_snapshots = backlog.ahead_bytes > 0
                 || reads_await_snapshots
                 || awaits_saving
@@ -324,26 +324,26 @@ impl Throttle {
         if self.suspended_ms.is_some_and(|since_ms| now_ms >= since_ms + SUSPENSION_MS_MAX) {
             return Decision::default();
         }
-        let read_bytes = Some(if holds_reads || is_suspended { 0 } else { ration_bytes });
+        let read_bytes = Some(if holds_reads || is_suspended { 0 } else { quota_bytes });
         let input_bytes = Some(backlog.allowed_bytes() * 3 / 4);
         let is_tight = self.cause(now_ms).is_some();
-        let pages = Some(self.page_ration(now_ms, backlog.allowed_bytes(), is_tight || must_wait));
+        let pages = Some(self.page_quota(now_ms, backlog.allowed_bytes(), is_tight || must_wait));
         Decision {
-            brake: Brake { read_bytes, input_bytes, pages, is_tight, is_suspended },
+            setting: ThrottleSetting { read_bytes, input_bytes, pages, is_tight, is_suspended },
             is_checkpoint_due,
             is_link_busy,
         }
     }
 
     /// Limits how far the guest gets ahead of the decisions. Under KVM it would change a megabyte in each millisecond.
-    fn page_ration(&self, now_ms: u64, window_bytes: u64, is_throttled: bool) -> PageRation {
+    fn page_quota(&self, now_ms: u64, window_bytes: u64, is_throttled: bool) -> PageQuota {
         let is_attended = is_throttled || !self.is_unattended(now_ms);
-        let least_bytes = if is_attended { ATTENDED_RATION_BYTES } else { UNATTENDED_RATION_BYTES };
+        let least_bytes = if is_attended { ATTENDED_QUOTA_BYTES } else { UNATTENDED_QUOTA_BYTES };
         let burst_bytes = window_bytes.max(least_bytes);
-        // Most faults change a few bytes of a page, so the least ration alone would leave the link idle.
+        // Most faults change a few bytes of a page, so the least quota alone would leave the link idle.
         let throttled_bytes = self.spare_bytes.max(window_bytes / THROTTLED_RATIONS);
         let bytes = if is_throttled { throttled_bytes } else { burst_bytes };
-        PageRation { bytes, burst_bytes, is_attended }
+        PageQuota { bytes, burst_bytes, is_attended }
     }
 
     /// See [`Decision::is_link_busy`].
@@ -375,7 +375,7 @@ impl Throttle {
     }
 
     /// Returns the time for which the guest was slowed down since the last call.
-    pub fn take_braked_ms(&mut self) -> u64 {
+    pub fn take_throttled_ms(&mut self) -> u64 {
         std::mem::take(&mut self.unreported_ms)
     }
 }

@@ -68,7 +68,7 @@ fn simulate(setting: Setting) -> Outcome {
             let commit = window.appended(now_ms, bytes, backlog.checkpoint_bytes, setting.tail_bytes);
             outcome.delay_ms = outcome.delay_ms.max(link_free_ms + setting.latency_ms - now_ms);
             pending.push_back((link_free_ms + setting.latency_ms, bytes, commit));
-        } else if !decision.brake.is_suspended {
+        } else if !decision.setting.is_suspended {
             changed_bytes += setting.guest_bytes_per_ms;
             // The first burst finds the throttle unprepared.
             if now_ms > 2_000 {
@@ -113,7 +113,7 @@ fn reads_wait_for_snapshots_while_the_guest_runs_and_answers() {
     let mut throttle = Throttle::default();
     let early = throttle.decide(1, load);
     assert!(
-        early.brake.read_bytes == Some(0) && early.is_link_busy && !early.brake.is_suspended,
+        early.setting.read_bytes == Some(0) && early.is_link_busy && !early.setting.is_suspended,
         "{early:?}"
     );
     throttle.decide(100, load);
@@ -136,11 +136,11 @@ fn a_guest_runs_freely_until_its_first_output_and_when_replication_has_stopped()
     let load = Some(Load { backlog, ..Load::default() });
     let mut throttle = Throttle::default();
     throttle.booted(0);
-    assert_eq!(throttle.decide(10, load).brake, Brake::default());
+    assert_eq!(throttle.decide(10, load).setting, ThrottleSetting::default());
     throttle.note_output(20);
-    assert!(throttle.decide(20, load).brake.is_suspended);
-    assert_eq!(throttle.decide(20 + SUSPENSION_MS_MAX, load).brake, Brake::default());
-    assert_eq!(throttle.take_braked_ms(), SUSPENSION_MS_MAX);
+    assert!(throttle.decide(20, load).setting.is_suspended);
+    assert_eq!(throttle.decide(20 + SUSPENSION_MS_MAX, load).setting, ThrottleSetting::default());
+    assert_eq!(throttle.take_throttled_ms(), SUSPENSION_MS_MAX);
 }
 
 /// A small checkpoint behind a large one that had nearly arrived made a slow link look ten times as fast.
@@ -163,7 +163,7 @@ fn a_guest_without_clients_runs_ahead_by_a_bounded_volume_and_time() {
         let load = Load { backlog, work: Work { disk_bytes, ..Work::default() }, ..Load::default() };
         let decision = throttle.decide(CLIENT_RECENT_MS + after_ms, Some(load));
         // A checkpoint that is due only by its age finds the window empty, and so lets the guest run.
-        assert_eq!(decision.brake.is_suspended, decision.is_checkpoint_due && disk_bytes > 0);
+        assert_eq!(decision.setting.is_suspended, decision.is_checkpoint_due && disk_bytes > 0);
         decision.is_checkpoint_due
     };
     assert!(!is_due(0, 5_000, UNATTENDED_BYTES_MAX - 1));
@@ -189,15 +189,15 @@ fn a_short_job_in_a_guest_without_clients_causes_no_series_of_checkpoints() {
         );
         throttle.decide(100_000, Some(load))
     };
-    assert!(!decide(&[70_000], 0, 20 << 20).brake.is_suspended);
-    assert!(!decide(&[70_000, 99_900], 50 << 10, 4 << 20).brake.is_suspended);
+    assert!(!decide(&[70_000], 0, 20 << 20).setting.is_suspended);
+    assert!(!decide(&[70_000, 99_900], 50 << 10, 4 << 20).setting.is_suspended);
     assert!(decide(&[70_000], 0, 32 << 20).is_checkpoint_due, "the pages must fit into one checkpoint");
     assert!(decide(&[99_000, 99_900], 0, 4 << 20).is_checkpoint_due, "bulk work keeps to the window");
-    assert!(decide(&[70_000, 99_900], UNATTENDED_BYTES_MAX / 2, 4 << 20).brake.is_suspended);
+    assert!(decide(&[70_000, 99_900], UNATTENDED_BYTES_MAX / 2, 4 << 20).setting.is_suspended);
 }
 
 #[test]
-fn bulk_work_counts_as_over_only_a_minute_after_the_last_brake() {
+fn bulk_work_counts_as_over_only_a_minute_after_the_last_setting() {
     let backlog =
         Backlog { checkpoint_bytes: 1 << 20, window_bytes: BACKLOG_BYTES_MIN, ..Backlog::default() };
     let load = Some(Load { backlog, ..Load::default() });
@@ -231,11 +231,11 @@ fn small_changes_in_many_pages_wait_for_as_long_as_they_fit_into_a_checkpoint() 
 fn a_throttled_guest_may_use_the_room_in_its_window() {
     let mut throttle = Throttle::default();
     throttle.note_output(0);
-    let mut ration_at = |now_ms, checkpoint_bytes| {
+    let mut quota_at = |now_ms, checkpoint_bytes| {
         let backlog = Backlog { checkpoint_bytes, window_bytes: 512 << 10, ..Backlog::default() };
-        throttle.decide(now_ms, Some(Load { backlog, ..Load::default() })).brake.pages.unwrap().bytes
+        throttle.decide(now_ms, Some(Load { backlog, ..Load::default() })).setting.pages.unwrap().bytes
     };
-    assert_eq!(ration_at(0, 512 << 10), 4 << 10);
-    assert_eq!(ration_at(100, 400 << 10), 4 << 10);
-    assert_eq!(ration_at(200, 0), 384 << 10);
+    assert_eq!(quota_at(0, 512 << 10), 4 << 10);
+    assert_eq!(quota_at(100, 400 << 10), 4 << 10);
+    assert_eq!(quota_at(200, 0), 384 << 10);
 }

@@ -22,7 +22,7 @@ const ZERO_BYTES_MAX: u64 = 8 << 20;
 /// The same if a cut lists them as ranges.
 const ZERO_RANGES_BYTES_MAX: u64 = 256 << 20;
 
-/// An allowance is granted in this many parts, so that concurrent requests take turns.
+/// A quota is granted in this many parts, so that concurrent requests take turns.
 const GRANTS: u64 = 8;
 
 /// The changes to the disk that have been admitted since the last cut began.
@@ -34,7 +34,7 @@ pub struct Writes {
 
 /// The changes to the disk that are admitted between two cuts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Allowance {
+pub struct WriteQuota {
     pub data_bytes: u64,
     zero_bytes: u64,
     /// How long each grant waits.
@@ -49,7 +49,7 @@ fn pause_at(bytes: u64, bytes_max: u64) -> Duration {
     Duration::from_micros(WRITE_PAUSE_MICROS.saturating_mul(excess_bytes) / room_bytes)
 }
 
-impl Allowance {
+impl WriteQuota {
     /// What remains after these writes.
     pub const fn less(self, writes: Writes) -> Self {
         Self {
@@ -61,13 +61,13 @@ impl Allowance {
 }
 
 impl Writes {
-    /// The next part of an allowance, or none if that is used up.
-    pub fn next_grant(&self, change: DiskChange, allowance: Allowance) -> Option<u64> {
+    /// The next part of a quota, or none if that is used up.
+    pub fn next_grant(&self, change: DiskChange, quota: WriteQuota) -> Option<u64> {
         let (used, allowed) = match change {
-            DiskChange::Data => (self.data_bytes, allowance.data_bytes),
-            DiskChange::Zeros => (self.zero_bytes, allowance.zero_bytes),
+            DiskChange::Data => (self.data_bytes, quota.data_bytes),
+            DiskChange::Zeros => (self.zero_bytes, quota.zero_bytes),
         };
-        let is_paced = change == DiskChange::Data && !allowance.pause.is_zero();
+        let is_paced = change == DiskChange::Data && !quota.pause.is_zero();
         let bytes = if is_paced { 0 } else { allowed / GRANTS };
         (used < allowed).then_some(bytes.max(WRITE_GRANT_BYTES_MIN))
     }
@@ -97,9 +97,9 @@ pub struct WriteLoad {
 
 impl Throttle {
     /// Returns what the guest may write, and whether a cut is due. It takes the place of [`Throttle::decide`].
-    pub fn decide_writes(&mut self, now_ms: u64, load: WriteLoad) -> (Allowance, bool) {
+    pub fn decide_writes(&mut self, now_ms: u64, load: WriteLoad) -> (WriteQuota, bool) {
         let WriteLoad { backlog, writes, awaits_saving, sends_memory, has_ranges, is_bulk } = load;
-        self.count_braked_time(now_ms);
+        self.count_throttled_time(now_ms);
         self.decision = Decision::default();
         self.suspended_ms = None;
         let zero_bytes = if has_ranges { ZERO_RANGES_BYTES_MAX } else { ZERO_BYTES_MAX };
@@ -112,26 +112,26 @@ impl Throttle {
             pause_at(backlog.copied_bytes, copied_bytes_max).max(pause_at(tail_bytes, TAIL_BYTES_FULL));
         let bytes_max = if is_bulk && pause.is_zero() { BULK_BYTES_MAX } else { DATA_BYTES_MAX };
         let portion_bytes = (backlog.allowed_bytes() / 2).min(bytes_max);
-        let allowance = if is_full {
-            Allowance::default()
+        let quota = if is_full {
+            WriteQuota::default()
         } else {
-            Allowance { data_bytes: backlog.room_bytes().min(portion_bytes), zero_bytes, pause }
+            WriteQuota { data_bytes: backlog.room_bytes().min(portion_bytes), zero_bytes, pause }
         };
         let has_volume = writes.data_bytes >= portion_bytes / 2 || writes.zero_bytes >= zero_bytes / 2;
         let has_queue = backlog.unsent_bytes() >= backlog.allowed_bytes() / 2;
-        let has_room = allowance.data_bytes == portion_bytes;
+        let has_room = quota.data_bytes == portion_bytes;
         let is_paced = !pause.is_zero() && writes != Writes::default();
-        let is_braked = is_paced || writes.data_bytes >= allowance.data_bytes;
-        if is_braked || has_volume || sends_memory {
+        let is_throttled = is_paced || writes.data_bytes >= quota.data_bytes;
+        if is_throttled || has_volume || sends_memory {
             self.busy_ms = Some(now_ms);
         }
-        self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));
-        if self.braked_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
+        self.throttled_ms = is_throttled.then(|| self.throttled_ms.unwrap_or(now_ms));
+        if self.throttled_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
             let awaits_snapshots = is_full || is_paced || backlog.ahead_bytes + backlog.snapshot_bytes > 0;
             let cause = if awaits_snapshots { ThrottleCause::Snapshots } else { ThrottleCause::Replication };
             self.shown = Some((cause, now_ms));
         }
-        (allowance, !has_queue && (has_volume || (sends_memory && has_room)))
+        (quota, !has_queue && (has_volume || (sends_memory && has_room)))
     }
 
     /// The longest time until the next decision in disk mode, in which the guest's writes announce themselves.
@@ -155,11 +155,11 @@ mod tests {
         let mut load = WriteLoad::default();
         load.backlog.window_bytes = 250 * BYTES_PER_MS;
         for now_ms in 0..10_000 {
-            let (allowance, is_due) = throttle.decide_writes(now_ms, load);
+            let (quota, is_due) = throttle.decide_writes(now_ms, load);
             if is_due {
                 load.backlog.checkpoint_bytes += std::mem::take(&mut load.writes).data_bytes;
             }
-            while let Some(bytes) = load.writes.next_grant(DiskChange::Data, allowance) {
+            while let Some(bytes) = load.writes.next_grant(DiskChange::Data, quota) {
                 load.writes.add(DiskChange::Data, bytes);
             }
             assert!(load.backlog.checkpoint_bytes + load.writes.data_bytes <= 500 * BYTES_PER_MS);
@@ -180,10 +180,10 @@ mod tests {
         let mut saving_bytes = 0;
         for number in 1..30 {
             while now < number * SNAPSHOT_PERIOD {
-                let (allowance, _) = throttle.decide_writes(now.as_millis() as u64, load);
-                let bytes = load.writes.next_grant(DiskChange::Data, allowance).unwrap();
-                assert!(allowance.pause < Duration::from_millis(50), "{allowance:?}");
-                now += allowance.pause + Duration::from_micros(100);
+                let (quota, _) = throttle.decide_writes(now.as_millis() as u64, load);
+                let bytes = load.writes.next_grant(DiskChange::Data, quota).unwrap();
+                assert!(quota.pause < Duration::from_millis(50), "{quota:?}");
+                now += quota.pause + Duration::from_micros(100);
                 load.backlog.copied_bytes += 8 * bytes;
             }
             load.backlog.copied_bytes -= saving_bytes;
@@ -195,8 +195,8 @@ mod tests {
     #[test]
     fn discards_wait_for_snapshots_but_not_for_the_link() {
         let admits_zeros = |load: WriteLoad| {
-            let (allowance, _) = Throttle::default().decide_writes(0, load);
-            load.writes.next_grant(DiskChange::Zeros, allowance).is_some()
+            let (quota, _) = Throttle::default().decide_writes(0, load);
+            load.writes.next_grant(DiskChange::Zeros, quota).is_some()
         };
         let backlog = Backlog { checkpoint_bytes: 2 << 20, window_bytes: 1 << 20, ..Backlog::default() };
         assert!(admits_zeros(WriteLoad { backlog, ..WriteLoad::default() }));

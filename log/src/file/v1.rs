@@ -8,16 +8,15 @@
 use std::io;
 use std::ops::Range;
 
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use sustain_store::disk::DiskFile;
 
 use super::bad_blocks::{bad_block, read_around};
 use super::frame::{COPIED, DAMAGED, unseal};
-use crate::chain::Chain;
 use crate::limits::{MESSAGE_BYTES_MAX, REPLICA_BYTES_MAX};
-use crate::protocol::messages::{decode, encode};
-use crate::protocol::replica::{Record, Replica};
+use crate::protocol::messages::decode;
+use crate::protocol::replica::Replica;
 
 pub(super) const MAGIC: &[u8; 8] = b"sustlog1";
 

@@ -15,8 +15,8 @@ use tokio::sync::oneshot;
 use super::commit::Ports;
 use super::status::{DrillOutcome, Fate, Loss, ServiceStatus};
 use super::types::requests::{Request, Response};
-use super::types::vitals::Vitals;
-use super::types::{Addendum, Symptom};
+use super::types::service_health::ServiceHealth;
+use super::types::{Addendum, ProblemKind};
 use super::vm::VmCommand;
 use super::vm::proof::Examination;
 
@@ -53,11 +53,11 @@ pub(crate) enum Command {
     /// The takeover in this term failed because of this node, not because of the snapshot.
     NodeFailed(Term, String),
     /// A task has found a problem.
-    Problem(Symptom, String),
+    Problem(ProblemKind, String),
     /// Asks for the service's status.
     Status { answer: oneshot::Sender<ServiceStatus> },
     /// Asks for the facts that monitoring needs.
-    Vitals { answer: oneshot::Sender<Vitals> },
+    ServiceHealth { answer: oneshot::Sender<ServiceHealth> },
 
     /// A snapshot now survives this many node losses.
     Level { snapshot: SnapshotId, level: Option<u32> },

@@ -19,7 +19,7 @@ use super::commit::{NewestSnapshot, Target};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
 use super::status::{DrillOutcome, Fate, Loss, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
-use super::types::vitals::Vitals;
+use super::types::service_health::ServiceHealth;
 use super::vm::VmCommand;
 use crate::limits;
 
@@ -300,8 +300,8 @@ impl ServiceHandle {
         matches!(&*self.target.borrow(), Target::Local(_, ports) if ports.gateway().is_some())
     }
 
-    pub(crate) async fn vitals(&self) -> Option<Vitals> {
-        self.ask(|answer| Command::Vitals { answer }).await
+    pub(crate) async fn service_health(&self) -> Option<ServiceHealth> {
+        self.ask(|answer| Command::ServiceHealth { answer }).await
     }
 
     pub(crate) async fn status(&self) -> Option<ServiceStatus> {

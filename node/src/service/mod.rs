@@ -44,6 +44,6 @@ pub use status::{
     RestoreProof, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
 pub(crate) use types::{
-    Flag, Life, PulseBits, Symptom, VmSettings, application, hardware_of, requests, vitals,
+    ConditionBits, Flag, Life, ProblemKind, VmSettings, application, hardware_of, requests, service_health,
     with_running_hardware,
 };

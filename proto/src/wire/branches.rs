@@ -89,7 +89,7 @@ pub struct Readiness {
     #[serde(deserialize_with = "bounded::list::<_, _, { limits::DEFINITION_SETTINGS_MAX }>")]
     pub definition: Vec<(String, String)>,
     /// On the primary: how the service is doing.
-    pub pulse: Pulse,
+    pub health_report: HealthReport,
     /// Its priority in an election, if it could win one now.
     pub priority: Option<u32>,
     /// Whether it has the guest's memory loaded, as the hot standby.
@@ -102,7 +102,7 @@ pub struct Readiness {
 
 /// What only one node can observe of a service. Most of it comes from the primary, for display on the other nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pulse {
+pub struct HealthReport {
     /// A set of conditions, one per bit. The node defines them, and ignores those that it does not know.
     pub conditions: u32,
     /// The guest's pause for the newest snapshot, in microseconds.

@@ -28,7 +28,7 @@ use crate::{
     limits,
 };
 
-pub use branches::{BranchReport, Cursor, Pulse, Readiness, Resolution, RunRecord, View};
+pub use branches::{BranchReport, Cursor, HealthReport, Readiness, Resolution, RunRecord, View};
 pub use call::{AnyRequest, Call, Reply};
 pub use error::WireError;
 use error::at_most;

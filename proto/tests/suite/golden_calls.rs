@@ -5,8 +5,8 @@
 use std::num::NonZeroU16;
 
 use sustain_proto::wire::{
-    AnyRequest, BranchReport, Call, Cursor, Hardware, Lane, Lifecycle, PendingRestart, PowerState, Pulse,
-    Readiness, Reply, Resolution, RunRecord, SharedPin, SnapshotSummary, View,
+    AnyRequest, BranchReport, Call, Cursor, Hardware, HealthReport, Lane, Lifecycle, PendingRestart,
+    PowerState, Readiness, Reply, Resolution, RunRecord, SharedPin, SnapshotSummary, View,
 };
 use sustain_proto::{
     CapabilityReport, CapabilitySet, FRAME_HEADER_BYTES, Held, NodeId, PinName, SnapshotId, StoreFormat,
@@ -51,7 +51,7 @@ fn full_view() -> View {
         obstacle: Some("obstacle".to_owned()),
         problem: Some("problem".to_owned()),
         definition: vec![("name".to_owned(), "value".to_owned())],
-        pulse: Pulse { conditions: 20, pause_us: Some(21), snapshot_ms: 22, interval_ms: 23 },
+        health_report: HealthReport { conditions: 20, pause_us: Some(21), snapshot_ms: 22, interval_ms: 23 },
         priority: Some(24),
         loaded_seq: 25,
         ..Readiness::default()

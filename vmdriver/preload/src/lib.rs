@@ -5,7 +5,7 @@
 //! shared mmap of the entire announced file ─▶ connect to the driver's socket ─▶ register with userfaultfd
 //!                                          ─▶ send the descriptor and the address to the driver
 //! any other mmap ─▶ pass through
-//! a thread names itself a virtual processor ─▶ limit its page faults to the driver's rations
+//! a thread names itself a virtual processor ─▶ limit its page faults to the driver's quotas
 //! ioctl ─▶ tell the driver whether QEMU has cached a processor's registers ─▶ pass through
 //! ```
 //! Only the process that maps the file connects, and the environment is left unchanged, because wrapper scripts such
@@ -21,7 +21,7 @@ mod libc;
 mod message;
 mod pacing;
 mod protect;
-mod ration;
+mod quota;
 mod registers;
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_ulong, c_void};

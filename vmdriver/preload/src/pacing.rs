@@ -1,4 +1,4 @@
-//! Makes the thread of a virtual processor sleep when it has used up its [`Ration`] of page faults.
+//! Makes the thread of a virtual processor sleep when it has used up its [`Quota`] of page faults.
 //!
 //! Timers interrupt the thread with a signal, also inside KVM, and the handler sleeps. The limit therefore does not
 //! depend on when the host schedules the driver, and it delays neither QEMU's devices nor the other processors.
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::budget::{Budget, Step};
 use crate::libc;
-use crate::ration::{RATION_BYTES, Ration, SLEPT_OFFSET, VARIABLE};
+use crate::quota::{QUOTA_BYTES, Quota, SLEPT_OFFSET, VARIABLE};
 
 /// A real-time signal that neither QEMU nor the C library uses.
 const SIGNAL: c_int = 50;
@@ -30,7 +30,7 @@ static SLEPT_US: AtomicU64 = AtomicU64::new(0);
 
 /// The state of one thread, which only its signal handler uses.
 struct Pacer {
-    rations: File,
+    quotas: File,
     budget: Budget,
     started: Instant,
     /// The timer that ends each [`Step::Run`].
@@ -44,9 +44,9 @@ pub(crate) fn is_processor(name: &[u8]) -> bool {
 
 /// Paces the calling thread from now on. After a failure the thread runs freely, and the driver can still suspend QEMU.
 pub(crate) fn start() -> Option<()> {
-    let rations = File::options().read(true).write(true).open(std::env::var_os(VARIABLE)?).ok()?;
+    let quotas = File::options().read(true).write(true).open(std::env::var_os(VARIABLE)?).ok()?;
     let page_time = page_time();
-    let pacer = Pacer { rations, budget: Budget::new(page_time), started: Instant::now(), timer: null_mut() };
+    let pacer = Pacer { quotas, budget: Budget::new(page_time), started: Instant::now(), timer: null_mut() };
     let pacer = Box::into_raw(Box::new(pacer));
     let timer = create_timer(libc::CLOCK_MONOTONIC, pacer)?;
     // This timer costs an idle processor nothing, and notices when one that is not watched begins to work.
@@ -112,13 +112,13 @@ extern "C" fn on_timer(_: c_int, info: &libc::SignalInfo, _: *mut c_void) {
     let pacer = unsafe { &mut *info.value.cast::<Pacer>() };
     let errno = libc::errno();
     loop {
-        let mut bytes = [0; RATION_BYTES];
+        let mut bytes = [0; QUOTA_BYTES];
         // An empty or unreadable file leaves zeros, which limit nothing.
-        let _ = pacer.rations.read_at(&mut bytes, 0);
-        match pacer.budget.check(pacer.started.elapsed(), libc::thread_faults(), Ration::from_bytes(bytes)) {
+        let _ = pacer.quotas.read_at(&mut bytes, 0);
+        match pacer.budget.check(pacer.started.elapsed(), libc::thread_faults(), Quota::from_bytes(bytes)) {
             Step::Sleep(time) => {
                 SLEPT_US.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
-                let _ = pacer.rations.write_at(&SLEPT_US.load(Ordering::Relaxed).to_le_bytes(), SLEPT_OFFSET);
+                let _ = pacer.quotas.write_at(&SLEPT_US.load(Ordering::Relaxed).to_le_bytes(), SLEPT_OFFSET);
                 std::thread::sleep(time);
             }
             Step::Run(time) => {

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::ration::{CACHED_OFFSET, VARIABLE};
+use crate::quota::{CACHED_OFFSET, VARIABLE};
 
 /// The requests `KVM_RUN` and `KVM_GET_REGS`. QEMU sends both from the processor's own thread, and reads the general
 /// registers whenever it reads the APIC.

@@ -403,10 +403,10 @@ impl Disk {
     }
 
     /// Admits large reads until they add up to this size, or without one all.
-    pub(crate) fn ration_reads(&self, bytes: Option<u64>) -> Result<Traffic, DiskError> {
-        match self.supervisor.request(&Request::RationReads { bytes }, CONTROL_TIMEOUT) {
-            Ok(Reply::Rationed(traffic)) => Ok(traffic),
-            other => Err(unexpected("ration its reads", other)),
+    pub(crate) fn limit_reads(&self, bytes: Option<u64>) -> Result<Traffic, DiskError> {
+        match self.supervisor.request(&Request::LimitReads { bytes }, CONTROL_TIMEOUT) {
+            Ok(Reply::Limited(traffic)) => Ok(traffic),
+            other => Err(unexpected("limit its reads", other)),
         }
     }
 

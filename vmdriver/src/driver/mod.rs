@@ -1,11 +1,11 @@
 //! The interface between a node and a VM driver: traits, and the types in their signatures.
 
 mod blocks;
-pub(crate) mod brakes;
 mod console;
 mod guest;
 mod power;
 mod proof;
+pub(crate) mod throttle_control;
 mod writes;
 
 use std::error::Error;
@@ -280,8 +280,8 @@ pub trait Vm: Send {
         None
     }
 
-    /// The brakes of a VM that is powered on, if its driver has any.
-    fn brakes(&mut self) -> Option<&mut dyn brakes::Brakes> {
+    /// The throttle of a VM that is powered on, if its driver has any.
+    fn throttle_control(&mut self) -> Option<&mut dyn throttle_control::ThrottleControl> {
         None
     }
 

@@ -32,7 +32,7 @@ use super::portion::Portion;
 use super::sampler::Sampler;
 use super::staging::Staging;
 use super::tracking::Tracker;
-use crate::driver::brakes::MemorySample;
+use crate::driver::throttle_control::MemorySample;
 use crate::driver::{REGION_RAM, SnapshotScope, SnapshotSink};
 use crate::error::SnapshotError;
 use crate::limits::{self, DIRECT_ROUNDS_MAX, PAUSE_RESERVE_CHUNKS, STAGE_PAGES_FEW, STAGE_ROUNDS_MAX};

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 
 use super::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet};
 use super::tracking::Tracker;
-use crate::driver::brakes::MemorySample;
+use crate::driver::throttle_control::MemorySample;
 use crate::limits::SAMPLED_PAGES_MAX;
 
 /// The size of an area: the largest block of Linux's page allocator.

@@ -26,7 +26,7 @@ use crate::guest::{Guest, unplug_data};
 use crate::limits;
 use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
-use crate::memory::tracking::{self, Preload, Rations};
+use crate::memory::tracking::{self, Preload, Quotas};
 use crate::qmp::{Client, exit_report};
 use crate::spec::{Accel, PortForward, Reach};
 use crate::sys::process::{Launch, Process};
@@ -41,9 +41,9 @@ pub(crate) struct Machine {
     pub(crate) state_file: StateFile,
     pub(crate) guest: Guest,
     /// None without kernel write tracking.
-    pub(crate) rations: Option<Rations>,
+    pub(crate) quotas: Option<Quotas>,
     /// The library's reports about the processors' registers. None unless the guest runs under KVM.
-    pub(crate) registers: Option<Rations>,
+    pub(crate) registers: Option<Quotas>,
     /// Declared after `process`, so that it is dropped after QEMU exits.
     _console: Attached,
     pub(crate) firewall: Option<Firewall>,
@@ -133,7 +133,7 @@ impl Launched {
         firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
         let console = console.map_err(explain)?;
-        let shared = preload.as_ref().map(|preload| preload.rations.clone());
+        let shared = preload.as_ref().map(|preload| preload.quotas.clone());
         let preload = preload.filter(Preload::is_tracking);
         let machine = Machine {
             service: spec.service.clone(),
@@ -142,7 +142,7 @@ impl Launched {
             forwards,
             state_file,
             guest,
-            rations: shared.clone().filter(|_| preload.is_some()),
+            quotas: shared.clone().filter(|_| preload.is_some()),
             registers: shared.filter(|_| plan.blueprint.accel == Accel::Kvm),
             _console: console,
             firewall,

@@ -14,7 +14,6 @@
 //! | `driver` | [`QemuDriver`] |
 
 mod boot_files;
-mod braking;
 mod chassis;
 mod command_line;
 mod cpu;
@@ -35,6 +34,7 @@ mod serial;
 mod small_region;
 mod stall;
 mod target;
+mod throttling;
 mod vm;
 mod write_source;
 

@@ -6,7 +6,6 @@ use std::time::Instant;
 use serde_json::json;
 use sustain_gateway::Router;
 
-use super::braking::Braking;
 use super::chassis::{Chassis, Frozen};
 use super::command_line::{DRIVE_ID, ISO_ID, Origin};
 use super::device_header::MachineDescription;
@@ -15,6 +14,7 @@ use super::launch::{Launched, Machine, start_failure};
 use super::pause::{Pause, resume};
 use super::plan::Plan;
 use super::stall::Stall;
+use super::throttling::Throttling;
 use crate::driver::{REGION_DEVICE, SnapshotScope, SnapshotSink, SnapshotTimings, VmState, milliseconds};
 use crate::error::{ControlError, QmpError, SnapshotError, StartError, StopError};
 use crate::firewall::Firewall;
@@ -32,7 +32,7 @@ const REGION_WITNESS: &str = "witness";
 /// A QEMU process and the guest's memory.
 pub(crate) struct Running {
     pub(crate) machine: Machine,
-    pub(crate) braking: Braking,
+    pub(crate) throttling: Throttling,
     pub(crate) memory: GuestMemory,
     /// Whether a committed snapshot has this memory. After a boot, the parent's is another, or it has none.
     is_memory_stored: bool,
@@ -76,7 +76,7 @@ impl Running {
         machine.qmp.kernel.is_silent =
             origin == Origin::Boot || !shows_life(&mut machine.qmp).unwrap_or(false);
         Self {
-            braking: Braking::new(&mut machine),
+            throttling: Throttling::new(&mut machine),
             machine,
             memory,
             is_memory_stored: origin == Origin::Incoming,
@@ -127,7 +127,7 @@ impl Running {
                 }
                 "STOP" => self.paused = true,
                 "RESUME" => self.paused = false,
-                "RESET" => self.braking.has_reset = true,
+                "RESET" => self.throttling.has_reset = true,
                 _ => {}
             }
         }
@@ -193,7 +193,7 @@ impl Running {
         }
         let started = Instant::now();
         let memory_scope = if self.is_memory_stored { scope } else { SnapshotScope::Whole };
-        if self.braking.has_few_changes() {
+        if self.throttling.has_few_changes() {
             self.memory.expect_few_changes();
         }
         self.memory.before_pause(memory_scope, started, sink)?;
@@ -203,10 +203,10 @@ impl Running {
         self.await_processors()?;
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
-        self.braking.release_reads(chassis.disk.as_ref());
+        self.throttling.release_reads(chassis.disk.as_ref());
         let taken = self.pause(chassis, description, scope, &mut timings);
-        self.braking.suspend_again(&mut self.machine.qmp);
-        self.braking.count_pause(timings.pause_ms);
+        self.throttling.suspend_again(&mut self.machine.qmp);
+        self.throttling.count_pause(timings.pause_ms);
         self.note_paused();
         let (frozen, witness) = taken?;
         if self.paused {
@@ -259,7 +259,7 @@ impl Running {
     ) -> Result<InPause, SnapshotError> {
         let mut gate = self.machine.guest.read_gate().close();
         // Settling first shortens the pause, but a throttled guest would use that time to outrun its link.
-        if !self.braking.is_throttled() {
+        if !self.throttling.is_throttled() {
             let settled = gate.settle(&mut self.machine.qmp);
             settled.map_err(|source| SnapshotError::Qmp { doing: "pausing the guest", source })?;
         }
@@ -276,7 +276,7 @@ impl Running {
         description.may_be_frozen = was_freezing || self.machine.guest.may_be_frozen();
         let taken = self.memory.in_pause();
         let copied = Instant::now();
-        self.braking.in_pause(chassis.disk.as_mut());
+        self.throttling.in_pause(chassis.disk.as_mut());
         let frozen = taken.and_then(|()| chassis.freeze(scope, self.stay_paused, false));
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
@@ -421,7 +421,7 @@ impl Running {
     pub(crate) fn committed(&mut self) {
         self.memory.committed();
         // The throttle notices writes sooner if they cause page faults.
-        self.memory.review_open_pages(!self.braking.is_throttled());
+        self.memory.review_open_pages(!self.throttling.is_throttled());
         self.is_memory_stored = self.is_memory_offered;
     }
 

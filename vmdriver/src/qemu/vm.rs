@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sustain_proto::{Brake, CpuTimes, Work};
+use sustain_proto::{CpuTimes, ThrottleSetting, Work};
 
 use super::boot_files::BootFile;
 use super::chassis::Chassis;
@@ -22,7 +22,7 @@ use super::plan::{Plan, Qemu};
 use super::running::Running;
 use super::{disk, probe};
 use crate::disk::{BlockSource, Disk, DiskError};
-use crate::driver::brakes::{Brakes, MemorySample};
+use crate::driver::throttle_control::{MemorySample, ThrottleControl};
 use crate::driver::{
     ChannelEnd, Console, GuestAgent, Hardware, KernelState, PortReader, Power, REGION_DEVICE, ResumeTimings,
     SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, WriteSource, milliseconds,
@@ -106,37 +106,37 @@ fn offer_header(description: &MachineDescription, sink: &mut dyn SnapshotSink) -
     offer(sink, REGION_DEVICE, &RegionBytes(header), None)
 }
 
-impl Brakes for QemuVm {
+impl ThrottleControl for QemuVm {
     fn look(&mut self) -> Work {
         let disk = self.chassis.disk.as_ref();
         self.running
             .as_mut()
-            .map(|running| running.braking.look(disk, running.memory.open_pages()))
+            .map(|running| running.throttling.look(disk, running.memory.open_pages()))
             .unwrap_or_default()
     }
 
     fn sample(&mut self, rescans: bool) -> Option<MemorySample> {
         let running = self.running.as_mut()?;
-        let faults = rescans.then(|| running.braking.faults());
+        let faults = rescans.then(|| running.throttling.faults());
         if rescans {
-            running.braking.suspend_for_scan(&mut running.machine.qmp);
+            running.throttling.suspend_for_scan(&mut running.machine.qmp);
         }
         running.memory.sample(faults)
     }
 
     fn cpu_times(&self) -> CpuTimes {
-        self.running.as_ref().map(|running| running.braking.cpu_times()).unwrap_or_default()
+        self.running.as_ref().map(|running| running.throttling.cpu_times()).unwrap_or_default()
     }
 
     fn take_held_time(&mut self) -> Duration {
         let Some(running) = &mut self.running else { return Duration::ZERO };
-        running.braking.take_held_time(&mut running.machine.qmp)
+        running.throttling.take_held_time(&mut running.machine.qmp)
     }
 
-    fn apply(&mut self, brake: Brake) {
+    fn apply(&mut self, setting: ThrottleSetting) {
         if let Some(running) = &mut self.running {
-            running.braking.apply(brake, &mut running.machine.qmp, &self.chassis);
-            running.machine.guest.clock.note_brake(brake);
+            running.throttling.apply(setting, &mut running.machine.qmp, &self.chassis);
+            running.machine.guest.clock.note_setting(setting);
         }
     }
 }
@@ -241,7 +241,7 @@ impl Vm for QemuVm {
         self.chassis.disk.as_ref().map_or(Some(0), |disk| disk.written_bytes().ok())
     }
 
-    fn brakes(&mut self) -> Option<&mut dyn Brakes> {
+    fn throttle_control(&mut self) -> Option<&mut dyn ThrottleControl> {
         if self.running.is_some() { Some(self) } else { None }
     }
 

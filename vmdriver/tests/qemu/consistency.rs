@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::support::{
     BOOT_TIMEOUT, MEMORY_BYTES, Regions, ask, emulated_spec, set_load, spec, wait_for_agent, wait_for_boot,
 };
-use sustain_proto::{Brake, RegionName};
+use sustain_proto::{RegionName, ThrottleSetting};
 use sustain_store::RegionSource;
 use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
 use sustain_vmdriver::{
@@ -356,7 +356,9 @@ fn reading_a_programs_output_does_not_change_memory_during_a_pause() {
         }
         let scope = if number == 0 { SnapshotScope::Whole } else { SnapshotScope::Changes };
         // The ports of a throttled guest settle within the pause.
-        vm.brakes().unwrap().apply(Brake { is_tight: number % 2 == 1, ..Brake::default() });
+        vm.throttle_control()
+            .unwrap()
+            .apply(ThrottleSetting { is_tight: number % 2 == 1, ..ThrottleSetting::default() });
         take(&mut *vm, scope, &mut sink).unwrap();
         sink.assert_equals_witness(number);
         vm.committed();

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sustain_proto::Brake;
+use sustain_proto::ThrottleSetting;
 use sustain_vmdriver::{Accel, MachineSpec, QemuDriver, SnapshotScope, TrackingReport, VmDriver};
 
 use crate::agent::run;
@@ -158,7 +158,9 @@ fn every_snapshot_of_a_throttled_guest_on_a_busy_host_has_its_interrupts() {
         let load = HostLoad::start();
         reads.push(apic_reads(|| {
             for _ in 0..SNAPSHOTS {
-                vm.brakes().unwrap().apply(Brake { is_suspended: true, ..Brake::default() });
+                vm.throttle_control()
+                    .unwrap()
+                    .apply(ThrottleSetting { is_suspended: true, ..ThrottleSetting::default() });
                 vm.snapshot(SnapshotScope::Changes, &mut regions).unwrap();
                 vm.committed();
             }

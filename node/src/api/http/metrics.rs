@@ -31,18 +31,23 @@ use crate::api::monitor::cost::Cost;
 use crate::api::monitor::{Safety, Sample, Transfer, overview};
 use crate::clock;
 use crate::config::DurabilityMode;
-use crate::service::vitals::Latencies;
+use crate::service::service_health::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
-    let (node, vitals) = node_report(&state).await;
+    let (node, service_health) = node_report(&state).await;
     let costs = state.monitor.read(|board| {
         let all = board.services.iter();
         all.filter_map(|(name, tracked)| Some((name.clone(), overview::cost(&state, tracked)?))).collect()
     });
     let sent_bytes = state.cluster.sent_bytes();
-    let text =
-        Scrape { node, vitals, costs: costs.unwrap_or_default(), sent_bytes, now_ms: clock::wall_ms() }
-            .render();
+    let text = Scrape {
+        node,
+        service_health,
+        costs: costs.unwrap_or_default(),
+        sent_bytes,
+        now_ms: clock::wall_ms(),
+    }
+    .render();
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }
 
@@ -50,7 +55,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl
 #[derive(Debug)]
 struct Scrape {
     node: NodeReport,
-    vitals: Vec<Sample>,
+    service_health: Vec<Sample>,
     costs: BTreeMap<ServiceName, Cost>,
     sent_bytes: u64,
     now_ms: u64,
@@ -158,17 +163,21 @@ impl Scrape {
         let all: Vec<_> = self.node.verdicts.iter().map(|verdict| (&verdict.service, verdict)).collect();
         let help = "Nodes, the primary included, whose simultaneous loss the service survives.";
         out.services("sustain_service_survivable_losses", help, &all, |verdict| Some(verdict.survives))?;
-        let all: Vec<_> = self.vitals.iter().map(|vitals| (&vitals.service, vitals)).collect();
+        let all: Vec<_> = self
+            .service_health
+            .iter()
+            .map(|service_health| (&service_health.service, service_health))
+            .collect();
         let help =
             "Age of the newest durable snapshot, without idle time: the work that a failover would lose.";
-        out.services("sustain_service_replication_lag_seconds", help, &all, |vitals| {
-            Some(vitals.replication.lag_ms.filter(|_| !vitals.has_log())? as f64 / 1e3)
+        out.services("sustain_service_replication_lag_seconds", help, &all, |service_health| {
+            Some(service_health.replication.lag_ms.filter(|_| !service_health.has_log())? as f64 / 1e3)
         })
     }
 
     fn encode_containers(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let all: Vec<_> =
-            self.vitals.iter().filter_map(|it| Some((&it.service, it.docker.as_ref()?))).collect();
+            self.service_health.iter().filter_map(|it| Some((&it.service, it.docker.as_ref()?))).collect();
         let help = "Whether the Docker of a Compose application answers.";
         out.services("sustain_service_docker_up", help, &all, |docker| {
             Some(u32::from(docker.containers().is_some()))
@@ -326,8 +335,9 @@ impl Scrape {
     fn encode_latencies(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut encode = |name, help, pick: fn(&Latencies) -> &Histogram| {
             let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
-            self.vitals.iter().try_for_each(|vitals| {
-                pick(&vitals.latencies).encode(family.encode_family(&[("service", vitals.service.as_str())])?)
+            self.service_health.iter().try_for_each(|service_health| {
+                pick(&service_health.latencies)
+                    .encode(family.encode_family(&[("service", service_health.service.as_str())])?)
             })
         };
         let help = "Guest pause of each snapshot taken on this node.";
@@ -445,7 +455,7 @@ mod tests {
         let mut node: NodeReport = serde_json::from_value(node).unwrap();
         node.keeping =
             Some(ReplicationStatus { margin: -2, missing_parts: 3, ..ReplicationStatus::default() });
-        Scrape { node, vitals: Vec::new(), costs: BTreeMap::new(), sent_bytes: 7, now_ms: 3_500 }
+        Scrape { node, service_health: Vec::new(), costs: BTreeMap::new(), sent_bytes: 7, now_ms: 3_500 }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::transfers::Transfer;
 use super::verdict::{Assessment, Safety, Verdict, assess, losses};
 use crate::clock::duration;
 use crate::events::{Notice, NoticeKind};
-use crate::service::vitals::{Fitness, Takeover};
+use crate::service::service_health::{StandbyHealth, Takeover};
 
 /// How long a service's last sample stands in for a missing one.
 pub(crate) const STALE_MS: u64 = 5_000;
@@ -63,7 +63,7 @@ pub struct Failover {
 #[derive(Debug)]
 pub(crate) struct Tracked {
     /// None if the service's task has not answered recently.
-    pub(crate) vitals: Option<Sample>,
+    pub(crate) service_health: Option<Sample>,
     pub(crate) verdict: Verdict,
     pub(crate) history: History,
     pub(crate) last_failover: Option<Failover>,
@@ -104,7 +104,7 @@ impl Board {
             tracked.costs.advance(
                 now.monotonic_ms,
                 sent_bytes,
-                tracked.vitals.as_ref().and_then(|it| it.log),
+                tracked.service_health.as_ref().and_then(|it| it.log),
             );
         }
     }
@@ -155,9 +155,9 @@ impl Board {
     ) -> Vec<Notification> {
         self.services.retain(|service, _| samples.contains_key(service));
         let mut due = Vec::new();
-        for (service, vitals) in samples {
+        for (service, service_health) in samples {
             let tracked = self.services.entry(service).or_insert_with_key(|service| Tracked {
-                vitals: None,
+                service_health: None,
                 verdict: assess(service, None).verdict,
                 history: History::default(),
                 last_failover: None,
@@ -169,12 +169,12 @@ impl Board {
                 alarms: Alarms::default(),
                 is_archive_stale: false,
             });
-            if vitals.is_some() {
+            if service_health.is_some() {
                 tracked.answered_ms = now.monotonic_ms;
             } else if now.monotonic_ms.saturating_sub(tracked.answered_ms) < STALE_MS {
                 continue;
             }
-            due.extend(tracked.update(now, own, vitals, &mut self.timeline));
+            due.extend(tracked.update(now, own, service_health, &mut self.timeline));
         }
         due
     }
@@ -186,7 +186,7 @@ impl Tracked {
     }
 
     pub(crate) fn is_powered_off(&self) -> bool {
-        let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
+        let primary = self.service_health.as_ref().and_then(|service_health| service_health.primary.as_ref());
         primary.is_some_and(|primary| matches!(primary.power, PowerState::Stopping | PowerState::Stopped))
     }
 
@@ -194,13 +194,13 @@ impl Tracked {
         &mut self,
         now: Now,
         own: NodeId,
-        vitals: Option<Sample>,
+        service_health: Option<Sample>,
         timeline: &mut Timeline,
     ) -> Vec<Notification> {
-        let Assessment { verdict, concerns } = assess(&self.verdict.service, vitals.as_ref());
-        self.history.record(now.monotonic_ms, self.point(vitals.as_ref(), verdict.safety));
+        let Assessment { verdict, concerns } = assess(&self.verdict.service, service_health.as_ref());
+        self.history.record(now.monotonic_ms, self.point(service_health.as_ref(), verdict.safety));
         let before = std::mem::replace(&mut self.verdict, verdict);
-        self.vitals = vitals;
+        self.service_health = service_health;
         self.measure_traffic(now.monotonic_ms, own);
         let mut due = Vec::from_iter(self.note_takeover(now, own, timeline));
         if (&before.headline, before.survives) != (&self.verdict.headline, self.verdict.survives) {
@@ -213,7 +213,8 @@ impl Tracked {
             };
             timeline.add(Entry { time_ms: now.wall_ms, state: Some((*safety, headline.clone())), text });
         }
-        let conflicts = self.vitals.as_ref().map_or(0, |vitals| vitals.conflicts.len());
+        let conflicts =
+            self.service_health.as_ref().map_or(0, |service_health| service_health.conflicts.len());
         let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts, &concerns);
         due.extend(alarms.into_iter().map(|alarm| self.notification(now, own, alarm)));
         due
@@ -221,7 +222,7 @@ impl Tracked {
 
     /// The measurement begins after the service's first snapshot, which holds its whole disk.
     fn measure_traffic(&mut self, now_ms: u64, own: NodeId) {
-        let Some(sample) = &self.vitals else { return };
+        let Some(sample) = &self.service_health else { return };
         let Some(primary) = &sample.primary else { return };
         if primary.term.node != own {
             self.meter = None;
@@ -232,23 +233,26 @@ impl Tracked {
     }
 
     /// The lag peaks between two samples, just before a snapshot becomes durable.
-    fn point(&self, vitals: Option<&Sample>, safety: Safety) -> Point {
-        let (before, now) =
-            (self.vitals.as_ref().map(|old| old.replication), vitals.map(|new| new.replication));
+    fn point(&self, service_health: Option<&Sample>, safety: Safety) -> Point {
+        let (before, now) = (
+            self.service_health.as_ref().map(|old| old.replication),
+            service_health.map(|new| new.replication),
+        );
         let (before, now) = (before.unwrap_or_default(), now.unwrap_or_default());
         let peak_ms = now.peak_lag_ms.filter(|_| now.durable != before.durable);
-        let pause_us =
-            vitals.and_then(|vitals| vitals.pause_us).filter(|_| now.running_seq != before.running_seq);
+        let pause_us = service_health
+            .and_then(|service_health| service_health.pause_us)
+            .filter(|_| now.running_seq != before.running_seq);
         Point { lag_ms: now.lag_ms.max(peak_ms), pause_us, safety }
     }
 
     /// Records a change of the primary since the last sample, and returns the notification if it was a failover.
     fn note_takeover(&mut self, now: Now, own: NodeId, timeline: &mut Timeline) -> Option<Notification> {
-        let vitals = self.vitals.as_ref()?;
-        let to = vitals.last_primary.clone()?;
+        let service_health = self.service_health.as_ref()?;
+        let to = service_health.last_primary.clone()?;
         let from = self.last_primary.replace(to.clone());
         let takeover =
-            vitals.takeover.filter(|takeover| self.takeover.replace(*takeover) != Some(*takeover))?;
+            service_health.takeover.filter(|takeover| self.takeover.replace(*takeover) != Some(*takeover))?;
         let (from, outage) = (from.unwrap_or_else(|| takeover.from.short()), duration(takeover.outage_ms));
         let text = match (takeover.is_planned, takeover.from == takeover.to.node) {
             (true, true) => format!("continues on {to} from another snapshot"),
@@ -256,7 +260,7 @@ impl Tracked {
             (false, true) => format!("failed on {to} and was restored there after {outage}"),
             (false, false) => format!("failed over from {from} to {to} after {outage}"),
         };
-        let service = &vitals.service;
+        let service = &service_health.service;
         let message = format!("{service} {text}.");
         timeline.add(Entry { time_ms: now.wall_ms, state: None, text: message.clone() });
         if takeover.is_planned {
@@ -275,10 +279,10 @@ impl Tracked {
     fn notification(&self, now: Now, own: NodeId, event: Alarm) -> Notification {
         let Verdict { headline, summary, findings, .. } = &self.verdict;
         let causes: String = findings.iter().map(|finding| format!(" {}", finding.what)).collect();
-        let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
-        let standbys = self.vitals.iter().flat_map(|vitals| &vitals.standbys);
+        let primary = self.service_health.as_ref().and_then(|service_health| service_health.primary.as_ref());
+        let standbys = self.service_health.iter().flat_map(|service_health| &service_health.standbys);
         let first = standbys
-            .filter(|(.., it)| !matches!(it, Fitness::Unreachable | Fitness::SwitchedOff))
+            .filter(|(.., it)| !matches!(it, StandbyHealth::Unreachable | StandbyHealth::SwitchedOff))
             .map(|(id, ..)| *id)
             .next();
         Notification {

@@ -6,7 +6,7 @@ use sustain_proto::Term;
 use sustain_proto::wire::RunRecord;
 
 use crate::service::Conflict;
-use crate::service::vitals::Vitals;
+use crate::service::service_health::ServiceHealth;
 
 /// The most runs of the trunk that are shown, and the most other branches.
 const ROWS_MAX: usize = 6;
@@ -64,8 +64,8 @@ fn leads_to(runs: &[Run], run: &Run, after_seq: u64, conflict: &Conflict, trunk:
         || origins.any(|origin| origin.parent.run() == run.0.term.run() && origin.seq > after_seq)
 }
 
-pub(crate) fn of(vitals: &Vitals) -> Vec<Row> {
-    rows(&vitals.runs, vitals.established, &vitals.conflicts)
+pub(crate) fn of(service_health: &ServiceHealth) -> Vec<Row> {
+    rows(&service_health.runs, service_health.established, &service_health.conflicts)
 }
 
 fn rows(runs: &[Run], running: Option<Term>, conflicts: &[Conflict]) -> Vec<Row> {

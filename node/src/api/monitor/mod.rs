@@ -122,20 +122,21 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<S
         }
     }
     for (service, what) in state.node_problems() {
-        if let Some(Some(Sample { vitals, .. })) = samples.get_mut(&service) {
-            vitals.unapplied.push(what);
+        if let Some(Some(Sample { service_health, .. })) = samples.get_mut(&service) {
+            service_health.unapplied.push(what);
         }
     }
     samples
 }
 
 async fn sample_of(service: &ServiceHandle, has_log: bool) -> Option<Sample> {
-    let vitals = service.vitals().await?;
+    let service_health = service.service_health().await?;
     if !has_log {
-        return Some(vitals.into());
+        return Some(service_health.into());
     }
     let report = ServiceReport::of(service).await?;
-    let sample = Sample::synchronous(vitals, report.status.role == Role::Server, report.status.log.as_ref());
+    let sample =
+        Sample::synchronous(service_health, report.status.role == Role::Server, report.status.log.as_ref());
     Some(Sample { is_disk_only: report.status.disk_only, ..sample })
 }
 

@@ -1,4 +1,4 @@
-//! Logic: a service's vitals, with the state of its voters if it is synchronous.
+//! Logic: a service's health, with the state of its voters if it is synchronous.
 
 use std::ops::Deref;
 
@@ -6,13 +6,13 @@ use sustain_failover::outlook::voter_count;
 
 use super::cost::LogTotals;
 use crate::replica::scrub::LostData;
-use crate::service::vitals::Vitals;
+use crate::service::service_health::ServiceHealth;
 use crate::service::{Flag, LogStatus};
 
 /// What a verdict is based on.
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
-    pub(crate) vitals: Vitals,
+    pub(crate) service_health: ServiceHealth,
     /// None if the service is asynchronous.
     pub(super) quorum: Option<Quorum>,
     /// The counters of the service's log; none unless this node leads it.
@@ -44,25 +44,30 @@ impl Quorum {
 impl Sample {
     /// A sample of a synchronous service. Only its primary sees the log, and reports the spare voters to the other
     /// nodes. Those also count the healthy members themselves, because the report may be late or absent.
-    pub(super) fn synchronous(vitals: Vitals, is_primary: bool, log: Option<&LogStatus>) -> Self {
+    pub(super) fn synchronous(
+        service_health: ServiceHealth,
+        is_primary: bool,
+        log: Option<&LogStatus>,
+    ) -> Self {
         let (voters, following) = match log {
             Some(LogStatus { voters, .. }) => (voters.len(), voters.iter().filter(|it| it.connected).count()),
             None => {
-                let voters = voter_count(vitals.members);
-                (voters, if is_primary { 0 } else { voters.min(vitals.reachable) })
+                let voters = voter_count(service_health.members);
+                (voters, if is_primary { 0 } else { voters.min(service_health.reachable) })
             }
         };
         let majority = voters / 2 + 1;
-        let healthy = following.min(vitals.reachable.saturating_sub(vitals.sick));
+        let healthy = following.min(service_health.reachable.saturating_sub(service_health.sick));
         let mut spare = healthy.saturating_sub(majority);
-        let conditions = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
+        let conditions =
+            service_health.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
         if conditions.has(Flag::VotersCounted) {
             let reported = [Flag::SpareVoter, Flag::SecondSpareVoter];
             spare = spare.min(reported.into_iter().filter(|condition| conditions.has(*condition)).count());
         }
         let quorum = Quorum { is_following: following >= majority, spare };
         Self {
-            vitals: Vitals { needs_majority: true, ..vitals },
+            service_health: ServiceHealth { needs_majority: true, ..service_health },
             quorum: Some(quorum),
             log: log.map(LogTotals::from),
             is_disk_only: false,
@@ -92,16 +97,23 @@ impl Sample {
     }
 }
 
-impl From<Vitals> for Sample {
-    fn from(vitals: Vitals) -> Self {
-        Self { vitals, quorum: None, log: None, is_disk_only: false, is_async_unasked: false, lost: None }
+impl From<ServiceHealth> for Sample {
+    fn from(service_health: ServiceHealth) -> Self {
+        Self {
+            service_health,
+            quorum: None,
+            log: None,
+            is_disk_only: false,
+            is_async_unasked: false,
+            lost: None,
+        }
     }
 }
 
 impl Deref for Sample {
-    type Target = Vitals;
+    type Target = ServiceHealth;
 
-    fn deref(&self) -> &Vitals {
-        &self.vitals
+    fn deref(&self) -> &ServiceHealth {
+        &self.service_health
     }
 }

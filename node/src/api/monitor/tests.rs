@@ -10,8 +10,10 @@ use super::alarm::Alarm;
 use super::*;
 use crate::service::application::Docker;
 use crate::service::application::absent_shares;
-use crate::service::vitals::{Fitness, Latencies, Primary, Replication, Takeover, Vitals};
-use crate::service::{Conflict, ConflictKind, Flag, Life, PulseBits, SiteStatus, Symptom};
+use crate::service::service_health::{
+    Latencies, Primary, Replication, ServiceHealth, StandbyHealth, Takeover,
+};
+use crate::service::{ConditionBits, Conflict, ConflictKind, Flag, Life, ProblemKind, SiteStatus};
 
 const NOTHING: &[Flag] = &[];
 
@@ -19,7 +21,7 @@ fn id(node: u8) -> NodeId {
     NodeId::from_bytes([node; 32])
 }
 
-fn primary(node: u8, conditions: &[impl Into<PulseBits> + Copy]) -> Option<Primary> {
+fn primary(node: u8, conditions: &[impl Into<ConditionBits> + Copy]) -> Option<Primary> {
     let term = Term { counter: node.into(), node: id(node), nonce: 0 };
     let conditions = conditions.iter().copied().collect();
     Some(Primary {
@@ -35,9 +37,9 @@ fn primary(node: u8, conditions: &[impl Into<PulseBits> + Copy]) -> Option<Prima
 }
 
 /// A healthy service on the first of `members` nodes, all of which have its durable snapshot.
-fn healthy(members: u8, tolerance: u32) -> Vitals {
+fn healthy(members: u8, tolerance: u32) -> ServiceHealth {
     let durable = (members > 1).then(|| (7, u32::from(members) - 2));
-    Vitals {
+    ServiceHealth {
         service: "mail".parse().unwrap(),
         tolerance,
         interval_ms: 1_000,
@@ -71,7 +73,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         },
         site: None,
         pause_us: Some(4_000),
-        standbys: (2..=members).map(|node| (id(node), format!("n{node}"), Fitness::Ready)).collect(),
+        standbys: (2..=members).map(|node| (id(node), format!("n{node}"), StandbyHealth::Ready)).collect(),
         conflicts: Vec::new(),
         takeover: None,
         runs: Vec::new(),
@@ -80,20 +82,20 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
 }
 
 /// The last standby is lost, and the primary has not lowered the level yet.
-fn lose_standby(mut vitals: Vitals) -> Vitals {
-    vitals.reachable -= 1;
-    vitals.reachable_stores -= 1;
-    vitals.standbys[vitals.reachable - 1].2 = Fitness::Unreachable;
-    vitals
+fn lose_standby(mut service_health: ServiceHealth) -> ServiceHealth {
+    service_health.reachable -= 1;
+    service_health.reachable_stores -= 1;
+    service_health.standbys[service_health.reachable - 1].2 = StandbyHealth::Unreachable;
+    service_health
 }
 
-fn with(conditions: &[impl Into<PulseBits> + Copy]) -> Vitals {
-    Vitals { primary: primary(1, conditions), ..healthy(3, 1) }
+fn with(conditions: &[impl Into<ConditionBits> + Copy]) -> ServiceHealth {
+    ServiceHealth { primary: primary(1, conditions), ..healthy(3, 1) }
 }
 
 #[track_caller]
-fn expect(vitals: &Vitals, safety: Safety, survives: u32, words: &str) -> Verdict {
-    expect_of(&vitals.clone().into(), safety, survives, words)
+fn expect(service_health: &ServiceHealth, safety: Safety, survives: u32, words: &str) -> Verdict {
+    expect_of(&service_health.clone().into(), safety, survives, words)
 }
 
 #[track_caller]
@@ -106,36 +108,42 @@ fn expect_of(sample: &Sample, safety: Safety, survives: u32, words: &str) -> Ver
 
 #[test]
 fn only_a_standby_that_has_loaded_the_service_counts() {
-    let mut vitals = healthy(3, 1);
-    vitals.standbys[0].2 = Fitness::Unproven;
-    expect(&vitals, Safety::Safe, 1, "yet to be loaded on n2");
-    vitals.standbys[1].2 = Fitness::Unproven;
-    expect(&vitals, Safety::AtRisk, 0, "No standby has shown yet");
+    let mut service_health = healthy(3, 1);
+    service_health.standbys[0].2 = StandbyHealth::Unproven;
+    expect(&service_health, Safety::Safe, 1, "yet to be loaded on n2");
+    service_health.standbys[1].2 = StandbyHealth::Unproven;
+    expect(&service_health, Safety::AtRisk, 0, "No standby has shown yet");
 }
 
 #[test]
 fn a_log_promises_nothing_before_its_first_commit() {
-    let mut vitals = healthy(3, 1);
-    vitals.primary.as_mut().unwrap().is_committed = false;
-    expect(&vitals, Safety::Safe, 2, "would lose up to");
-    let verdict =
-        expect_of(&Sample::synchronous(vitals, false, None), Safety::AtRisk, 0, "may lose acknowledged");
+    let mut service_health = healthy(3, 1);
+    service_health.primary.as_mut().unwrap().is_committed = false;
+    expect(&service_health, Safety::Safe, 2, "would lose up to");
+    let verdict = expect_of(
+        &Sample::synchronous(service_health, false, None),
+        Safety::AtRisk,
+        0,
+        "may lose acknowledged",
+    );
     assert!(!verdict.summary.contains("no acknowledged write"), "{verdict:?}");
 }
 
 #[test]
 fn a_guest_that_has_not_come_up_is_not_safe() {
-    let with_life =
-        |life| Vitals { primary: primary(1, NOTHING).map(|it| Primary { life, ..it }), ..healthy(3, 1) };
+    let with_life = |life| ServiceHealth {
+        primary: primary(1, NOTHING).map(|it| Primary { life, ..it }),
+        ..healthy(3, 1)
+    };
     expect(&with_life(Life::Booting), Safety::Starting, 2, "is booting");
     expect(&with_life(Life::Silent), Safety::AtRisk, 2, "snapctl console mail");
 }
 
 #[test]
 fn nobody_is_told_to_remove_a_drained_node_that_is_off() {
-    let mut vitals = lose_standby(healthy(3, 0));
-    vitals.standbys[1].2 = Fitness::SwitchedOff;
-    let verdict = expect(&vitals, Safety::Safe, 1, "snapctl undrain NODE");
+    let mut service_health = lose_standby(healthy(3, 0));
+    service_health.standbys[1].2 = StandbyHealth::SwitchedOff;
+    let verdict = expect(&service_health, Safety::Safe, 1, "snapctl undrain NODE");
     assert!(!format!("{verdict:?}").contains("remove"), "{verdict:?}");
 }
 
@@ -146,8 +154,8 @@ fn a_safe_service_states_its_losses_and_the_work_at_stake() {
     assert_eq!(expect(&healthy(3, 1), Safety::Safe, 2, summary).findings, []);
     expect(&healthy(2, 0), Safety::Safe, 1, "any one node");
     expect(&lose_standby(healthy(3, 0)), Safety::Safe, 1, "n3 is unreachable.");
-    expect(&Vitals { interval_ms: 3_600_000, ..healthy(3, 1) }, Safety::Safe, 2, "up to 60 min");
-    let manual = |members| Vitals { minority_needs_operator: true, ..healthy(members, 0) };
+    expect(&ServiceHealth { interval_ms: 3_600_000, ..healthy(3, 1) }, Safety::Safe, 2, "up to 60 min");
+    let manual = |members| ServiceHealth { minority_needs_operator: true, ..healthy(members, 0) };
     expect(
         &manual(3),
         Safety::Safe,
@@ -166,14 +174,14 @@ fn a_safe_service_states_its_losses_and_the_work_at_stake() {
 
 #[test]
 fn a_loss_must_leave_a_replica_a_fit_standby_and_any_needed_majority() {
-    let mut vitals = healthy(5, 1);
-    vitals.replication.durable = Some((7, 1));
-    expect(&vitals, Safety::Safe, 2, "");
-    vitals.standbys[1..].iter_mut().for_each(|standby| standby.2 = Fitness::Unfit);
-    expect(&vitals, Safety::Safe, 1, "n3, n4 and n5 cannot take over.");
-    vitals.standbys[0].2 = Fitness::Unfit;
-    expect(&vitals, Safety::AtRisk, 0, "No standby could take over.");
-    let strict = Vitals { needs_majority: true, ..healthy(3, 0) };
+    let mut service_health = healthy(5, 1);
+    service_health.replication.durable = Some((7, 1));
+    expect(&service_health, Safety::Safe, 2, "");
+    service_health.standbys[1..].iter_mut().for_each(|standby| standby.2 = StandbyHealth::Unfit);
+    expect(&service_health, Safety::Safe, 1, "n3, n4 and n5 cannot take over.");
+    service_health.standbys[0].2 = StandbyHealth::Unfit;
+    expect(&service_health, Safety::AtRisk, 0, "No standby could take over.");
+    let strict = ServiceHealth { needs_majority: true, ..healthy(3, 0) };
     expect(&strict, Safety::Safe, 1, "");
     expect(&lose_standby(strict), Safety::AtRisk, 0, "would leave no majority");
 }
@@ -190,9 +198,9 @@ fn the_way_to_accept_one_site_depends_on_where_the_service_is_defined() {
         durable_survives: true,
         surviving_seq: None,
     });
-    let created = Vitals { site, ..healthy(3, 1) };
+    let created = ServiceHealth { site, ..healthy(3, 1) };
     expect(&created, Safety::AtRisk, 2, "snapctl service set mail --site-durability=false");
-    let in_file = Vitals { is_created: false, ..created };
+    let in_file = ServiceHealth { is_created: false, ..created };
     assert_eq!(expect(&in_file, Safety::AtRisk, 2, "`site-durability = false`").findings[0].command, None);
 }
 
@@ -200,60 +208,60 @@ fn the_way_to_accept_one_site_depends_on_where_the_service_is_defined() {
 fn a_durable_snapshot_is_not_enough_if_newer_work_does_not_follow() {
     expect(&healthy(1, 0), Safety::AtRisk, 0, "the cluster has only 1 node.");
     expect(&lose_standby(healthy(3, 1)), Safety::AtRisk, 1, "takes 2 other nodes, and only 1 is reachable");
-    expect(&with(&[Symptom::Snapshot]), Safety::AtRisk, 2, "n1 is not taking snapshots");
+    expect(&with(&[ProblemKind::Snapshot]), Safety::AtRisk, 2, "n1 is not taking snapshots");
     expect(&with(&[Flag::Loading]), Safety::AtRisk, 2, "still fetching");
-    expect(&with(&[Symptom::Rival]), Safety::AtRisk, 2, "Two primaries");
-    let mut vitals = healthy(3, 1);
-    vitals.replication.waiting_ms = 11_000;
-    expect(&vitals, Safety::AtRisk, 2, "has waited 11 s");
-    (vitals.replication.waiting_ms, vitals.replication.durable) = (0, Some((7, 0)));
-    expect(&vitals, Safety::AtRisk, 1, "no longer on 2 other nodes");
-    vitals.replication.durable = None;
-    expect(&vitals, Safety::AtRisk, 0, "not protected yet");
+    expect(&with(&[ProblemKind::Rival]), Safety::AtRisk, 2, "Two primaries");
+    let mut service_health = healthy(3, 1);
+    service_health.replication.waiting_ms = 11_000;
+    expect(&service_health, Safety::AtRisk, 2, "has waited 11 s");
+    (service_health.replication.waiting_ms, service_health.replication.durable) = (0, Some((7, 0)));
+    expect(&service_health, Safety::AtRisk, 1, "no longer on 2 other nodes");
+    service_health.replication.durable = None;
+    expect(&service_health, Safety::AtRisk, 0, "not protected yet");
 }
 
 #[test]
 fn a_stopped_service_is_not_down_but_its_data_can_be_at_risk() {
-    let powered = |power, conditions: &[Symptom]| Vitals {
+    let powered = |power, conditions: &[ProblemKind]| ServiceHealth {
         primary: primary(1, conditions).map(|primary| Primary { power, ..primary }),
         ..healthy(3, 1)
     };
     let stopped = powered(PowerState::Stopped, &[]);
     assert!(!expect(&stopped, Safety::Stopped, 2, "It is powered off").is_serving);
     expect(&lose_standby(stopped), Safety::AtRisk, 1, "is stopped, and its data is at risk");
-    expect(&powered(PowerState::Stopped, &[Symptom::Power]), Safety::Down, 0, "could not power");
+    expect(&powered(PowerState::Stopped, &[ProblemKind::Power]), Safety::Down, 0, "could not power");
     expect(&powered(PowerState::Stopping, &[]), Safety::Starting, 0, "mail is stopping");
 }
 
 #[test]
 fn a_primary_that_answers_no_client_is_down() {
-    for condition in [Symptom::Stalled, Symptom::Admission, Symptom::Unhealthy] {
+    for condition in [ProblemKind::Stalled, ProblemKind::Admission, ProblemKind::Unhealthy] {
         assert!(
             !expect(&with(&[condition]), Safety::Down, 0, "Its primary n1 serves no clients.").is_serving
         );
     }
-    let booting = Vitals { replication: Replication::default(), ..with(&[Symptom::Unhealthy]) };
+    let booting = ServiceHealth { replication: Replication::default(), ..with(&[ProblemKind::Unhealthy]) };
     expect(&booting, Safety::Starting, 0, "has not passed a probe yet");
 }
 
 #[test]
 fn a_failover_that_does_not_progress_becomes_an_outage() {
-    let lost = Vitals { primary: None, unserved_ms: 1_500, ..healthy(3, 1) };
+    let lost = ServiceHealth { primary: None, unserved_ms: 1_500, ..healthy(3, 1) };
     expect(&lost, Safety::FailingOver, 0, "n1 stopped serving 1.5 s ago");
     let successor = primary(2, NOTHING).map(|primary| Primary { is_established: false, ..primary });
-    expect(&Vitals { primary: successor, ..lost.clone() }, Safety::FailingOver, 0, "n2 is restoring");
-    expect(&Vitals { unserved_ms: 20_000, ..lost.clone() }, Safety::Down, 0, "no primary for 20 s");
+    expect(&ServiceHealth { primary: successor, ..lost.clone() }, Safety::FailingOver, 0, "n2 is restoring");
+    expect(&ServiceHealth { unserved_ms: 20_000, ..lost.clone() }, Safety::Down, 0, "no primary for 20 s");
     expect(
-        &Vitals { obstacle: Some(Obstacle::NobodyStands), ..lost.clone() },
+        &ServiceHealth { obstacle: Some(Obstacle::NobodyStands), ..lost.clone() },
         Safety::Down,
         0,
         "can run the service",
     );
-    expect(&Vitals { last_primary: None, ..lost.clone() }, Safety::Starting, 0, "looking for");
+    expect(&ServiceHealth { last_primary: None, ..lost.clone() }, Safety::Starting, 0, "looking for");
     let obstacle = Some(Obstacle::TooFewAnswer { answered: 1, nodes: 3, for_ever: false });
-    let alone = Vitals { obstacle, reachable: 1, ..lost };
+    let alone = ServiceHealth { obstacle, reachable: 1, ..lost };
     expect(
-        &Vitals { awaits_operator: true, ..alone.clone() },
+        &ServiceHealth { awaits_operator: true, ..alone.clone() },
         Safety::Down,
         0,
         "snapctl service take-over mail",
@@ -265,7 +273,7 @@ fn a_failover_that_does_not_progress_becomes_an_outage() {
 fn a_conflict_needs_a_decision() {
     let conflicts =
         vec![Conflict { kind: ConflictKind::Conflict, node: "n2".to_owned(), seq: 9, snapshot: None }];
-    expect(&Vitals { conflicts, ..healthy(3, 1) }, Safety::Conflict, 2, "snapctl resolve mail --keep");
+    expect(&ServiceHealth { conflicts, ..healthy(3, 1) }, Safety::Conflict, 2, "snapctl resolve mail --keep");
 }
 
 proptest! {
@@ -278,25 +286,25 @@ proptest! {
         conditions in prop_oneof![Just(0), any::<u32>()],
         durable in proptest::option::of((any::<u64>(), prop_oneof![0..4_u32, Just(u32::MAX)])),
     ) {
-        let all = Vitals { needs_majority, ..healthy(members, tolerance) };
-        let mut vitals = (0..lost % all.members).fold(all, |vitals, _| lose_standby(vitals));
-        vitals.replication.durable = durable;
-        vitals.primary.as_mut().unwrap().conditions = PulseBits(conditions);
-        let assessment = assess(&vitals.service, Some(&vitals.clone().into()));
+        let all = ServiceHealth { needs_majority, ..healthy(members, tolerance) };
+        let mut service_health = (0..lost % all.members).fold(all, |service_health, _| lose_standby(service_health));
+        service_health.replication.durable = durable;
+        service_health.primary.as_mut().unwrap().conditions = ConditionBits(conditions);
+        let assessment = assess(&service_health.service, Some(&service_health.clone().into()));
         let passes = assessment.problems().next().is_none();
         let verdict = assessment.verdict;
         prop_assert!(!passes || verdict.safety == Safety::Safe || members < 3, "{verdict:?}");
-        prop_assert!((verdict.survives as usize) < vitals.reachable);
+        prop_assert!((verdict.survives as usize) < service_health.reachable);
         prop_assert!(!verdict.safety.is_protected() || verdict.survives > 0, "{verdict:?}");
         prop_assert!(verdict.safety != Safety::Down || !verdict.findings.is_empty(), "{verdict:?}");
     }
 }
 
-fn sample(board: &mut Board, ms: u64, vitals: Option<Vitals>) -> Vec<Notification> {
+fn sample(board: &mut Board, ms: u64, service_health: Option<ServiceHealth>) -> Vec<Notification> {
     board.update(
         Now { monotonic_ms: ms, wall_ms: ms },
         id(2),
-        [("mail".parse().unwrap(), vitals.map(Sample::from))].into(),
+        [("mail".parse().unwrap(), service_health.map(Sample::from))].into(),
     )
 }
 
@@ -308,7 +316,7 @@ fn a_failover_notifies_once_and_a_planned_move_does_not() {
         let takeover =
             Takeover { from: id(1), to: primary(2, NOTHING).unwrap().term, is_planned, outage_ms: 2_000 };
         let (last_primary, takeover) = (Some("n2".to_owned()), Some(takeover));
-        let after = Vitals { primary: primary(2, NOTHING), last_primary, takeover, ..healthy(3, 1) };
+        let after = ServiceHealth { primary: primary(2, NOTHING), last_primary, takeover, ..healthy(3, 1) };
         let due = [500, 1_000].into_iter().flat_map(|ms| sample(&mut board, ms, Some(after.clone())));
         let due: Vec<_> = due.map(|one| (one.event, one.message, one.is_reporter)).collect();
         let failover = (Alarm::Failover, "mail failed over from n1 to n2 after 2.0 s.".to_owned(), true);
@@ -319,8 +327,8 @@ fn a_failover_notifies_once_and_a_planned_move_does_not() {
 #[test]
 fn a_hung_service_is_not_shown_as_safe_and_a_deleted_one_is_forgotten() {
     let mut board = Board::default();
-    let mut safety = |ms, vitals| {
-        sample(&mut board, ms, vitals);
+    let mut safety = |ms, service_health| {
+        sample(&mut board, ms, service_health);
         board.services.values().next().unwrap().verdict.safety
     };
     assert_eq!(safety(0, Some(healthy(3, 1))), Safety::Safe);
@@ -333,7 +341,7 @@ fn a_hung_service_is_not_shown_as_safe_and_a_deleted_one_is_forgotten() {
 #[test]
 fn a_stretched_interval_is_explained_and_only_a_lag_is_a_risk() {
     let paced =
-        |cause, interval_ms| Vitals { stretch: Some(Stretch { cause, interval_ms }), ..healthy(3, 1) };
+        |cause, interval_ms| ServiceHealth { stretch: Some(Stretch { cause, interval_ms }), ..healthy(3, 1) };
     let idle = expect(&paced(PaceCause::Idle, 60_000), Safety::Safe, 2, "snapshots are up to 60 s apart");
     assert!(idle.summary.contains("1.2 s of its clients' writes") && idle.findings.is_empty(), "{idle:?}");
     let slow =
@@ -352,14 +360,14 @@ fn a_stretched_interval_is_explained_and_only_a_lag_is_a_risk() {
 fn a_primary_that_lacks_part_of_its_disk_does_not_count_as_a_copy() {
     expect(&with(NOTHING), Safety::Safe, 2, "survives");
     expect(&with(&[Flag::Incomplete]), Safety::Safe, 1, "survives");
-    let pair = Vitals { primary: primary(1, &[Flag::Incomplete]), ..healthy(2, 0) };
+    let pair = ServiceHealth { primary: primary(1, &[Flag::Incomplete]), ..healthy(2, 0) };
     let alone = expect(&pair, Safety::AtRisk, 0, "may not survive the loss of a node");
     assert!(alone.findings[0].what.contains("only one other node has"), "{alone:?}");
 }
 
 #[test]
 fn a_synchronous_service_loses_no_writes_and_depends_on_its_voters() {
-    let standby = |vitals| Sample::synchronous(vitals, false, None);
+    let standby = |service_health| Sample::synchronous(service_health, false, None);
     let primary = |connected: [bool; 3]| {
         let voters = connected.map(|it| serde_json::json!({ "name": "n", "connected": it, "index": 1 }));
         let log = serde_json::json!({
@@ -375,7 +383,7 @@ fn a_synchronous_service_loses_no_writes_and_depends_on_its_voters() {
     expect_of(&standby(healthy(9, 1)), Safety::Safe, 2, "any 2 nodes");
     expect_of(&standby(healthy(2, 0)), Safety::AtRisk, 0, "which synchronous mode needs");
     expect_of(&standby(healthy(1, 0)), Safety::AtRisk, 0, "Only this node's disk");
-    let alone = Vitals { awaits_operator: true, ..lose_standby(healthy(2, 0)) };
+    let alone = ServiceHealth { awaits_operator: true, ..lose_standby(healthy(2, 0)) };
     expect_of(&standby(alone), Safety::Down, 0, "A synchronous service needs a majority");
 }
 
@@ -383,7 +391,11 @@ fn a_synchronous_service_loses_no_writes_and_depends_on_its_voters() {
 #[test]
 fn a_standby_says_safe_only_with_a_spare_voter() {
     let standby = |conditions: &[Flag], sick| {
-        Sample::synchronous(Vitals { primary: primary(1, conditions), sick, ..healthy(3, 1) }, false, None)
+        Sample::synchronous(
+            ServiceHealth { primary: primary(1, conditions), sick, ..healthy(3, 1) },
+            false,
+            None,
+        )
     };
     let spare = [Flag::VotersCounted, Flag::SpareVoter];
     expect_of(&standby(&spare, 0), Safety::Safe, 1, "any one node");
@@ -395,17 +407,17 @@ fn a_standby_says_safe_only_with_a_spare_voter() {
 
 #[test]
 fn a_failing_merge_or_probe_is_not_safe() {
-    let with = |condition| Vitals { primary: primary(1, &[condition]), ..healthy(3, 1) };
-    expect(&with(Symptom::Merge), Safety::AtRisk, 2, "cannot be merged");
-    expect(&with(Symptom::Probe), Safety::AtRisk, 2, "new probe");
-    expect(&with(Symptom::Unhealthy), Safety::Down, 0, "fails its probe");
+    let with = |condition| ServiceHealth { primary: primary(1, &[condition]), ..healthy(3, 1) };
+    expect(&with(ProblemKind::Merge), Safety::AtRisk, 2, "cannot be merged");
+    expect(&with(ProblemKind::Probe), Safety::AtRisk, 2, "new probe");
+    expect(&with(ProblemKind::Unhealthy), Safety::Down, 0, "fails its probe");
 }
 
-fn compose(report: &str) -> Vitals {
-    Vitals { docker: Some(Docker::parse(report)), ..healthy(3, 1) }
+fn compose(report: &str) -> ServiceHealth {
+    ServiceHealth { docker: Some(Docker::parse(report)), ..healthy(3, 1) }
 }
 
-fn containers(db: &str, side: &str) -> Vitals {
+fn containers(db: &str, side: &str) -> ServiceHealth {
     compose(&format!(
         "working\n[{{\"name\":\"db\",\"state\":\"{db}\"}},{{\"name\":\"side\",\"state\":\"{side}\"}}]"
     ))
@@ -413,10 +425,10 @@ fn containers(db: &str, side: &str) -> Vitals {
 
 #[test]
 fn an_application_is_safe_only_if_its_containers_work_and_ready_while_one_runs() {
-    for (vitals, safety, is_ready, words) in [
+    for (service_health, safety, is_ready, words) in [
         (containers("healthy", "exited"), Safety::Safe, true, "is safe"),
         (
-            Vitals {
+            ServiceHealth {
                 absent_shares: absent_shares("working\n[]\nabsent photos\n"),
                 ..containers("healthy", "healthy")
             },
@@ -433,8 +445,9 @@ fn an_application_is_safe_only_if_its_containers_work_and_ready_while_one_runs()
         (compose("working\nnull\nslow\n"), Safety::AtRisk, true, "Docker does not answer"),
         (compose(""), Safety::AtRisk, true, "Docker does not answer"),
     ] {
-        assert_eq!(expect(&vitals, safety, 2, words).is_serving, is_ready, "{words}");
-        let problems: String = assess(&vitals.service.clone(), Some(&vitals.into())).problems().collect();
+        assert_eq!(expect(&service_health, safety, 2, words).is_serving, is_ready, "{words}");
+        let problems: String =
+            assess(&service_health.service.clone(), Some(&service_health.into())).problems().collect();
         assert!(
             if safety == Safety::Safe { problems.is_empty() } else { problems.contains(words) },
             "{problems}"
@@ -450,11 +463,11 @@ fn the_limit_of_two_nodes_is_no_problem() {
 }
 
 #[test]
-fn a_symptom_fails_the_check_and_its_message_stays_private() {
-    for symptom in [Symptom::Drill, Symptom::Start] {
-        let mut vitals = healthy(3, 1);
-        vitals.local.set(symptom, "/private/path".to_owned(), 0);
-        let assessment = assess(&vitals.service.clone(), Some(&vitals.into()));
+fn a_problem_kind_fails_the_check_and_its_message_stays_private() {
+    for problem_kind in [ProblemKind::Drill, ProblemKind::Start] {
+        let mut service_health = healthy(3, 1);
+        service_health.local.set(problem_kind, "/private/path".to_owned(), 0);
+        let assessment = assess(&service_health.service.clone(), Some(&service_health.into()));
         assert_eq!(Vec::from_iter(assessment.problems()), ["mail: /private/path"]);
         assert!(!format!("{:?}", assessment.verdict).contains("private"));
     }
@@ -470,9 +483,10 @@ fn a_container_that_stays_sick_hides_no_later_fault() {
         (containers("healthy", "unhealthy"), None),
         (lose_standby(containers("healthy", "unhealthy")), Some("n3 is unreachable")),
     ];
-    for (minute, (vitals, words)) in (0..).zip(states) {
+    for (minute, (service_health, words)) in (0..).zip(states) {
         let times_ms = (0..60).map(|second| (minute * 60 + second) * 1_000);
-        let due: Vec<_> = times_ms.flat_map(|ms| sample(&mut board, ms, Some(vitals.clone()))).collect();
+        let due: Vec<_> =
+            times_ms.flat_map(|ms| sample(&mut board, ms, Some(service_health.clone()))).collect();
         assert_eq!(due.len(), usize::from(words.is_some()), "{due:?}");
         assert!(words.is_none_or(|words| due[0].message.contains(words)), "{due:?}");
     }
@@ -484,13 +498,13 @@ fn the_last_failover_outlasts_a_later_move() {
     sample(&mut board, 0, Some(healthy(3, 1)));
     for (node, is_planned) in [(2, false), (3, true)] {
         let to = primary(node, NOTHING).unwrap().term;
-        let vitals = Vitals {
+        let service_health = ServiceHealth {
             primary: primary(node, NOTHING),
             last_primary: Some(format!("n{node}")),
             takeover: Some(Takeover { from: id(node - 1), to, is_planned, outage_ms: 2_000 }),
             ..healthy(3, 1)
         };
-        sample(&mut board, u64::from(node) * 500, Some(vitals));
+        sample(&mut board, u64::from(node) * 500, Some(service_health));
     }
     let expected = Failover { time_ms: 1_000, from: "n1".to_owned(), to: "n2".to_owned(), outage_ms: 2_000 };
     assert_eq!(board.services.values().next().unwrap().last_failover, Some(expected));
@@ -501,13 +515,13 @@ fn the_last_failover_outlasts_a_later_move() {
 fn only_the_primary_measures_traffic_and_its_first_snapshot_does_not_count() {
     let mut board = Board::default();
     let service = "mail".parse().unwrap();
-    let mut step = |ms, snapshot_bytes, vitals: &Vitals| {
+    let mut step = |ms, snapshot_bytes, service_health: &ServiceHealth| {
         board.add_snapshot(&service, snapshot_bytes);
-        sample(&mut board, ms, Some(vitals.clone()));
+        sample(&mut board, ms, Some(service_health.clone()));
         board.services[&service].traffic().map(|traffic| traffic.snapshot_bytes)
     };
-    let here = Vitals { primary: primary(2, NOTHING), ..healthy(3, 1) };
-    assert_eq!(step(0, 0, &Vitals { replication: Replication::default(), ..here.clone() }), None);
+    let here = ServiceHealth { primary: primary(2, NOTHING), ..healthy(3, 1) };
+    assert_eq!(step(0, 0, &ServiceHealth { replication: Replication::default(), ..here.clone() }), None);
     assert_eq!(step(500, 1 << 30, &here), Some(0));
     assert_eq!(step(1_000, 700, &here), Some(700));
     assert_eq!(step(1_500, 0, &healthy(3, 1)), None);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use sustain_failover::lease::Lease;
 use sustain_failover::space::{Level, Room};
-use sustain_failover::throttle::{Allowance, Writes};
+use sustain_failover::throttle::{WriteQuota, Writes};
 use sustain_proto::DiskChange;
 use sustain_vmdriver::is_test_switch_on;
 
@@ -42,8 +42,8 @@ struct State {
     /// The ticket of the last flush that has completed before its commit.
     owed: u64,
     writes: Writes,
-    allowance: Option<Allowance>,
-    /// The writes that are waiting for a larger allowance.
+    quota: Option<WriteQuota>,
+    /// The writes that are waiting for a larger quota.
     waiting_count: usize,
     /// Set while cuts are taken from the stream of writes, and not by the VM's thread.
     cutter: Option<Weak<Cutter>>,
@@ -62,7 +62,7 @@ impl State {
     fn begin(&mut self, ticket: u64) {
         let writes = std::mem::take(&mut self.writes);
         // What is left must last until the VM's thread has seen this cut in the backlog.
-        self.allowance = self.allowance.map(|allowance| allowance.less(writes));
+        self.quota = self.quota.map(|quota| quota.less(writes));
         if self.is_cutting {
             self.lease.begun(boot_ms(), ticket);
         }
@@ -134,7 +134,7 @@ impl DiskHold {
         let mut state = self.state.lock();
         state.lease = Lease::default();
         state.are_commits_quick = false;
-        state.allowance = None;
+        state.quota = None;
         state.room = Room::default();
         state.cutter = None;
         self.admitted.notify_all();
@@ -146,7 +146,7 @@ impl DiskHold {
     }
 
     /// Begins a cut from the stream with a new ticket, unless the cuts are left to the VM's thread. Also returns
-    /// whether the cut uses up some of the allowance.
+    /// whether the cut uses up some of the quota.
     pub(crate) fn begin_streamed(&self, new_ticket: impl FnOnce() -> u64) -> Option<(u64, bool)> {
         let mut state = self.state.lock();
         state.cutter.as_ref()?;
@@ -156,7 +156,7 @@ impl DiskHold {
         Some((ticket, has_grants))
     }
 
-    /// Records the commit of all checkpoints up to a ticket. Returns whether writes wait for a larger allowance.
+    /// Records the commit of all checkpoints up to a ticket. Returns whether writes wait for a larger quota.
     pub(crate) fn commit(&self, ticket: u64) -> bool {
         let mut state = self.state.lock();
         state.released = state.released.max(ticket);
@@ -204,8 +204,8 @@ impl DiskHold {
     }
 
     /// Limits the guest's writes between two cuts, or removes the limit.
-    pub(crate) fn allow(&self, allowance: Option<Allowance>) {
-        if std::mem::replace(&mut self.state.lock().allowance, allowance) != allowance {
+    pub(crate) fn allow(&self, quota: Option<WriteQuota>) {
+        if std::mem::replace(&mut self.state.lock().quota, quota) != quota {
             self.admitted.notify_all();
         }
     }
@@ -264,9 +264,9 @@ impl DiskHold {
         let Some(bytes_max) = room else { return 0 };
         state.waiting_count += 1;
         let bytes = loop {
-            let Some(allowance) = state.allowance else { break FREE_GRANT_BYTES };
-            let grant = state.writes.next_grant(change, allowance);
-            let wait = if grant.is_some() { allowance.pause.min(WRITE_PATIENCE) } else { WRITE_PATIENCE };
+            let Some(quota) = state.quota else { break FREE_GRANT_BYTES };
+            let grant = state.writes.next_grant(change, quota);
+            let wait = if grant.is_some() { quota.pause.min(WRITE_PATIENCE) } else { WRITE_PATIENCE };
             if began.elapsed() >= wait {
                 break grant.unwrap_or(WRITE_GRANT_BYTES_MIN);
             }

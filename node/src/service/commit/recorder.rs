@@ -169,13 +169,13 @@ impl Recorder {
     /// Appends a cut with the disk's writes so far, if one is due. If the stream cannot tell the VM's changes, or they
     /// do not fit, it leaves further checkpoints to the VM's thread.
     pub(crate) fn cut_stream(&mut self, log: &SharedLog) {
-        let Some((ticket, renews_allowance)) = log.begin_streamed() else { return };
+        let Some((ticket, renews_quota)) = log.begin_streamed() else { return };
         let begun = Begun { at: Instant::now(), ticket, unsaved_chunks: Some(self.overlay.unsaved_chunks()) };
         if !self.capture_stream().is_some_and(|capture| self.append(capture, log, begun, None, 0.0)) {
             self.writes = None;
             log.disk.set_cutter(None);
             log.wake_vm();
-        } else if renews_allowance {
+        } else if renews_quota {
             log.wake_vm();
         }
     }

@@ -361,7 +361,7 @@ impl SharedLog {
     }
 
     /// Begins a cut from the disk's stream, if one is due and the VM's thread allows that. Returns its ticket, and
-    /// whether that thread must renew the allowance of writes afterwards.
+    /// whether that thread must renew the quota of writes afterwards.
     pub(crate) fn begin_streamed(&self) -> Option<(u64, bool)> {
         let is_due = self.wants_checkpoint() || self.is_request_due();
         if !is_due || self.read(Leader::has_room) != Some(true) {

@@ -3,7 +3,7 @@
 
 use rand::RngExt;
 use sustain_failover::Input;
-use sustain_failover::liveness::{Beginning, Judgement};
+use sustain_failover::liveness::{Beginning, GuestHealth};
 use sustain_failover::operation::{Goal, Shutdown};
 use sustain_proto::{NodeId, Term};
 use sustain_vmdriver::KernelState;
@@ -11,7 +11,7 @@ use sustain_vmdriver::KernelState;
 use super::Driver;
 use crate::events::NoticeKind;
 use crate::service::command::ProbeFailure;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::VmCommand;
 
 /// How long a dead guest has to begin a shutdown. Its kernel may still be able to write its cache.
@@ -29,9 +29,9 @@ impl Driver {
             self.local.silent_since_ms = None;
         }
         let is_hindered =
-            self.throttle().is_some() || (self.cx.problems.has(Symptom::Output) && self.has_snapshot());
+            self.throttle().is_some() || (self.cx.problems.has(ProblemKind::Output) && self.has_snapshot());
         let is_excused = (is_silent && is_hindered) || (outcome.is_err() && self.operations.holds_clients());
-        let lives_elsewhere = term.is_none() && self.primary_bits().has(Symptom::Probe);
+        let lives_elsewhere = term.is_none() && self.primary_bits().has(ProblemKind::Probe);
         let Some(prober) = &mut self.prober else { return };
         if is_excused {
             prober.excuse(now_ms);
@@ -41,7 +41,7 @@ impl Driver {
             // An appliance that reports is alive, whatever has happened to the probed container.
             failure.is_answer |= self.containers.docker().is_reported();
         }
-        let judgement = prober.finished(&mut self.cx, &self.vm, term, &outcome);
+        let guest_health = prober.finished(&mut self.cx, &self.vm, term, &outcome);
         if term.is_some() && !prober.has_passed() && self.containers.docker().containers().is_some() {
             // Other containers may serve already, so snapshots must not wait for the probed one.
             self.vm.send(VmCommand::Healthy);
@@ -51,15 +51,15 @@ impl Driver {
         }
         if let Some(probed) = term.or_else(|| prober.remote_term()) {
             let has_answered = !outcome.as_ref().is_err_and(|failure| !failure.is_answer);
-            let is_alive = has_answered || lives_elsewhere || judgement.is_some_and(Judgement::is_alive);
+            let is_alive = has_answered || lives_elsewhere || guest_health.is_some_and(GuestHealth::is_alive);
             self.revival.probed(now_ms, probed, is_alive);
         }
         let patience_ms = prober.patience_ms();
         let Some(term) = term else { return };
         let Err(ProbeFailure { why, .. }) = outcome else { return };
-        match judgement {
-            Some(Judgement::Dead) => self.on_dead_guest(term, &why, patience_ms),
-            Some(Judgement::Unready) => self.operations.unready(now_ms, &why),
+        match guest_health {
+            Some(GuestHealth::Dead) => self.on_dead_guest(term, &why, patience_ms),
+            Some(GuestHealth::Unready) => self.operations.unready(now_ms, &why),
             _ => {}
         }
     }
@@ -91,7 +91,7 @@ impl Driver {
                 }
                 let cause = "the guest has answered neither its probe nor a client on any node that tried";
                 let remedy = self.reboot(cause, Shutdown::Clean { timeout_ms: SHUTDOWN_MS });
-                self.cx.show(Symptom::Unhealthy, format!("{cause}: {why}; {remedy}"));
+                self.cx.show(ProblemKind::Unhealthy, format!("{cause}: {why}; {remedy}"));
                 return;
             }
         }
@@ -99,7 +99,7 @@ impl Driver {
         if has_failed_everywhere && !is_commanded && self.has_snapshot() {
             what += &format!("; {}", self.manual_remedy());
         }
-        self.cx.raise(Symptom::Unhealthy, what.clone());
+        self.cx.raise(ProblemKind::Unhealthy, what.clone());
         if self.operation_unhealthy() {
             return;
         }
@@ -155,12 +155,12 @@ impl Driver {
     /// Reports a guest that stays halted after a panic, and reboots it.
     pub(super) fn tick_panic(&mut self) {
         if !self.revival.stays_halted(self.cx.now_ms(), self.local.kernel.is_halted) {
-            self.cx.problems.clear(&[Symptom::Panic]);
+            self.cx.problems.clear(&[ProblemKind::Panic]);
             return;
         }
         let remedy =
             if self.may_reboot() { self.reboot(PANICKED, Shutdown::Force) } else { self.manual_remedy() };
-        self.cx.track(Symptom::Panic, Some(format!("{PANICKED}; {remedy}")));
+        self.cx.track(ProblemKind::Panic, Some(format!("{PANICKED}; {remedy}")));
     }
 
     /// Records a panic or a reset of the guest.

@@ -10,7 +10,7 @@ use super::listing::{has_new_rival, offered};
 use crate::events::Happening;
 use crate::service::command::{Command, Listing};
 use crate::service::jobs::durability::{Durable, LevelChange};
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::{SnapshotReport, VmReport};
 
 impl Driver {
@@ -40,7 +40,7 @@ impl Driver {
                 self.merging.conflicts.update(&mut self.cx, &self.machine);
                 let _ = answer.send(self.status());
             }
-            Command::Vitals { answer } => _ = answer.send(self.vitals()),
+            Command::ServiceHealth { answer } => _ = answer.send(self.service_health()),
 
             Command::Level { snapshot, level } => {
                 self.on_level(snapshot, level);
@@ -170,7 +170,7 @@ impl Driver {
             }
             VmReport::Rebased { base, newest, dropped, staging } => {
                 tracing::debug!(%service, newest = %newest.short(), "started a new generation");
-                self.cx.problems.clear(&[Symptom::Rebase]);
+                self.cx.problems.clear(&[ProblemKind::Rebase]);
                 self.cx.events.add(Happening::Rebased { service, base, dropped });
                 self.replicate();
                 drop(staging);
@@ -178,7 +178,7 @@ impl Driver {
             }
             VmReport::Warning(what) => self.cx.warn(what),
             // A failure to take a snapshot recurs at every tick.
-            VmReport::Problem(kind @ Symptom::Snapshot, what)
+            VmReport::Problem(kind @ ProblemKind::Snapshot, what)
                 if self.cx.problems.first_of(&[kind]) == Some(&what) => {}
             VmReport::Problem(kind, what) => self.cx.raise(kind, what),
         }
@@ -228,7 +228,7 @@ impl Driver {
     }
 
     fn on_vm_input(&mut self, input: Input) {
-        self.cx.problems.clear(Symptom::ended_by(&input));
+        self.cx.problems.clear(ProblemKind::ended_by(&input));
         if matches!(input, Input::Exited { .. } | Input::StartFailed { .. } | Input::Stopped) {
             self.forget_vm();
             self.channel.close(&self.cx);
@@ -245,7 +245,7 @@ impl Driver {
 
     /// A snapshot was committed to the local store. Its replication starts here.
     fn on_snapshot(&mut self, SnapshotReport { push, pause_ms, resumed_at, seconds }: SnapshotReport) {
-        self.cx.problems.clear(&[Symptom::Snapshot]);
+        self.cx.problems.clear(&[ProblemKind::Snapshot]);
         self.local.snapshot_taken(self.cx.now_ms(), pause_ms);
         // A mark that was given during a snapshot that failed is two snapshots away.
         if push.seq < self.local.marked_seq {
@@ -321,7 +321,7 @@ impl Driver {
                  node. Until then it stores and serves replicas, but cannot run the service"
             )
         });
-        self.cx.track(Symptom::Key, what);
+        self.cx.track(ProblemKind::Key, what);
         self.input(Input::Readable(missing_key.is_none()));
         self.input(Input::HasManifests(has_manifests));
         self.input(Input::Known(offered(&self.cx.held, self.cx.cluster.node_id())));

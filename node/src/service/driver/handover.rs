@@ -12,7 +12,7 @@ use crate::events::Happening;
 use crate::service::command::Answer;
 use crate::service::commit::Target;
 use crate::service::jobs::peers;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::{VmCommand, sync_briefly};
 
 /// How long a guest on a full disk gets to continue on the freed reserve.
@@ -135,7 +135,7 @@ impl Driver {
             Some(_) if self.operations.logic().is_some() => {
                 "it is being stopped, started, updated or rolled back"
             }
-            Some(_) if self.cx.problems.has(Symptom::Snapshot) && !self.host.is_disk_full() => {
+            Some(_) if self.cx.problems.has(ProblemKind::Snapshot) && !self.host.is_disk_full() => {
                 "no snapshot of it can be taken now"
             }
             Some(_) if self.local.awaits_remainder() => {
@@ -189,7 +189,8 @@ impl Driver {
         let has_guest = self.machine.role() == Role::Server && self.local.ports.is_some();
         if self.is_disk_only() && has_guest && self.handover.current.is_none() {
             let has_quorum = self.cx.log.backlog().is_some();
-            let patience = Patience::of(circumstances, has_quorum, self.cx.problems.has(Symptom::LanLink));
+            let patience =
+                Patience::of(circumstances, has_quorum, self.cx.problems.has(ProblemKind::LanLink));
             if self.vm.send(VmCommand::PrepareToLeave(patience)) {
                 let until_ms = now_ms + patience.total_ms();
                 self.handover.prepared = Some(Preparation { circumstances, since_ms: now_ms, until_ms });

@@ -18,7 +18,7 @@
 //! | `takeover.rs` | cold boots, and takeovers on an operator's order |
 //! | `status.rs` | assembles the status, and answers for marks |
 //! | `notes.rs` | tells the peers what a view has no fields for, and reads that from the primary |
-//! | `vitals.rs` | measures lag and takeovers for monitoring |
+//! | `service_health.rs` | measures lag and takeovers for monitoring |
 //!
 //! The types in `control.rs`, `listing.rs`, `local_vm.rs`, `merging.rs` and `routing.rs` do not depend on the driver.
 
@@ -36,13 +36,13 @@ mod operations;
 mod power;
 mod resignation;
 mod routing;
+mod service_health;
 mod sick_host;
 mod status;
 mod step;
 mod takeover;
 mod task;
 mod tenancy;
-mod vitals;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -93,9 +93,9 @@ use super::jobs::probe::Prober;
 use super::jobs::role_log::RoleLog;
 use super::jobs::run_log::RunLog;
 use super::jobs::shared_pins::SharedPins;
+use super::types::service_health::Meter;
 use super::types::sites::Sites;
-use super::types::vitals::Meter;
-use super::types::{Symptom, Symptoms, VmSettings};
+use super::types::{ProblemKind, Problems, VmSettings};
 use super::vm::{VmReport, VmThread};
 use crate::clock::{Monotonic, shared_ticks};
 use crate::config::comparison::Definition;
@@ -248,14 +248,14 @@ impl Driver {
             held: Vec::new(),
             notes: BTreeMap::new(),
             unreadable_logs: BTreeMap::new(),
-            problems: Symptoms::default(),
+            problems: Problems::default(),
             events: parts.events,
             inbox: endpoints.sender,
             tasks: parts.tasks,
             cancel: parts.cancel,
         };
         if let Some(problem) = parts.problem {
-            cx.show(Symptom::Host, problem);
+            cx.show(ProblemKind::Host, problem);
         }
         let driver = Self {
             admission: Admission::new(parts.kind),

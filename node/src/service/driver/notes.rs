@@ -8,7 +8,7 @@ use sustain_proto::NodeId;
 use super::Driver;
 use crate::config::DurabilityMode;
 use crate::service::jobs::host::printable;
-use crate::service::types::{Addendum, Flag, Notes, Symptom, UnreadableLog};
+use crate::service::types::{Addendum, Flag, Notes, ProblemKind, UnreadableLog};
 
 impl Driver {
     pub(super) fn notes(&self) -> Notes {
@@ -22,7 +22,7 @@ impl Driver {
             since_seq: self.local.since_seq,
             unsynced_seq: self.vm.signals().unsynced_seq(),
             log_index: self.cx.log.last_index(),
-            lacks_space: self.cx.problems.has(Symptom::Space),
+            lacks_space: self.cx.problems.has(ProblemKind::Space),
         }
     }
 

@@ -7,7 +7,7 @@ use super::Driver;
 use crate::events::{Happening, NoticeKind};
 use crate::service::commit::Target;
 use crate::service::jobs::shared_pins::proof;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::{Start, Started};
 
 impl Driver {
@@ -30,7 +30,8 @@ impl Driver {
 
     /// The driver's part of what this node tells its peers.
     pub(super) fn lifecycle(&self) -> Lifecycle {
-        let is_unfit = [Symptom::Host, Symptom::Key].into_iter().any(|kind| self.cx.problems.has(kind));
+        let is_unfit =
+            [ProblemKind::Host, ProblemKind::Key].into_iter().any(|kind| self.cx.problems.has(kind));
         Lifecycle {
             power: self.known_power,
             hardware: self.local.hardware.clone(),
@@ -63,7 +64,7 @@ impl Driver {
         if self.machine.primary_lifecycle(self.cx.now_ms()).is_some() {
             self.operations.unfinished = None;
             self.operations.primary_heard_ms = self.cx.now_ms();
-            self.cx.problems.clear(&[Symptom::Power]);
+            self.cx.problems.clear(&[ProblemKind::Power]);
         }
         self.route_by_power();
         let is_changing = !self.is_powered() && self.known_power != Some(PowerState::Stopped);
@@ -127,7 +128,7 @@ impl Driver {
                 _ => Beginning::Boot,
             };
             prober.restart(now_ms, term, beginning);
-            if is_takeover && self.cx.problems.has(Symptom::Unhealthy) {
+            if is_takeover && self.cx.problems.has(ProblemKind::Unhealthy) {
                 prober.probe_at_once();
             }
         }
@@ -139,7 +140,7 @@ impl Driver {
             return;
         }
         let is_commanded = self.operations.logic().is_some_and(|logic| logic.power().is_some());
-        if start == Start::Off && !is_commanded && !self.cx.problems.has(Symptom::Unhealthy) {
+        if start == Start::Off && !is_commanded && !self.cx.problems.has(ProblemKind::Unhealthy) {
             self.notify(NoticeKind::Stopped, "the guest has powered off, and stays off".to_owned());
         }
         self.route_by_power();

@@ -6,7 +6,7 @@ use sustain_failover::handover::departure::{can_continue_elsewhere, must_leave_d
 use tokio::sync::oneshot;
 
 use super::Driver;
-use crate::service::types::{Flag, PulseBits, Symptom};
+use crate::service::types::{ConditionBits, Flag, ProblemKind};
 
 /// How long a node that has left its overloaded host stays out of elections.
 const OVERLOADED_MS: u64 = 10_000;
@@ -20,8 +20,8 @@ impl Driver {
     pub(super) fn leave_lost_lan(&mut self) {
         let now_ms = self.cx.now_ms();
         let error = if self.local.ports.is_some() { self.host.lan_error() } else { None };
-        self.cx.track(Symptom::LanLink, error);
-        if !self.cx.problems.has(Symptom::LanLink) {
+        self.cx.track(ProblemKind::LanLink, error);
+        if !self.cx.problems.has(ProblemKind::LanLink) {
             self.host.lan_grace_ends_ms = now_ms + LAN_GRACE_MS;
         }
         if now_ms < self.host.lan_grace_ends_ms || self.idle_term().is_none() {
@@ -63,7 +63,7 @@ impl Driver {
         let is_standby_idle = self.machine.views(now_ms).any(|(_, view)| {
             view.readiness.is_hot
                 && view.readiness.obstacle.is_none()
-                && PulseBits(view.readiness.pulse.conditions).has(Flag::SpareCpu)
+                && ConditionBits(view.readiness.health_report.conditions).has(Flag::SpareCpu)
         });
         let may_leave = self.machine.is_logging()
             && !self.handover.is_active()

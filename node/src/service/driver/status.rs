@@ -11,7 +11,7 @@ use crate::limits;
 use crate::service::command::RunningBranch;
 use crate::service::commit::is_gate_disabled;
 use crate::service::status::{Fate, ServiceStatus};
-use crate::service::types::{Flag, Symptom};
+use crate::service::types::{Flag, ProblemKind};
 
 /// Whether the newest snapshot is old enough to report.
 fn is_late(age_ms: u64, interval: Duration) -> bool {
@@ -123,7 +123,7 @@ impl Driver {
             return None;
         }
         let newest_seq = machine.watermark().map(|heartbeat| heartbeat.running_seq);
-        let is_overdue = self.is_snapshot_late() || self.primary_bits().has(Symptom::Overdue);
+        let is_overdue = self.is_snapshot_late() || self.primary_bits().has(ProblemKind::Overdue);
         Some(RunningBranch {
             term,
             has_majority: 2 * reached > members,
@@ -135,7 +135,7 @@ impl Driver {
     /// Shows why there is no primary, for as long as the machine cannot elect one.
     pub(super) fn show_election_obstacle(&mut self) {
         let Some(obstacle) = self.machine.obstacle() else {
-            self.cx.problems.clear(&[Symptom::NoPrimary]);
+            self.cx.problems.clear(&[ProblemKind::NoPrimary]);
             return;
         };
         let seconds = self.cx.timing.lonely_ms / 1_000;
@@ -181,7 +181,7 @@ impl Driver {
                 names.join(", ")
             ));
         }
-        self.cx.show(Symptom::NoPrimary, what);
+        self.cx.show(ProblemKind::NoPrimary, what);
     }
 
     /// The first snapshot that includes all that the service has done so far.

@@ -14,7 +14,7 @@ use crate::service::command::Command;
 use crate::service::commit::Ports;
 use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::VmCommand;
 
 impl Driver {
@@ -55,7 +55,7 @@ impl Driver {
     }
 
     fn view(&self, now_ms: u64, cursor: Cursor) -> Box<View> {
-        let readiness = Readiness { pulse: self.pulse(), ..self.host.readiness(&self.cx) };
+        let readiness = Readiness { health_report: self.health_report(), ..self.host.readiness(&self.cx) };
         Box::new(self.machine.view(now_ms, cursor, readiness, self.lifecycle()))
     }
 
@@ -154,7 +154,7 @@ impl Driver {
             Effect::Follow { term } => {
                 self.admission.awaits_branch = self.machine.awaits_better_branch(self.cx.now_ms());
                 if term.is_some() {
-                    self.cx.problems.clear(&[Symptom::Lost, Symptom::Gather]);
+                    self.cx.problems.clear(&[ProblemKind::Lost, ProblemKind::Gather]);
                 }
                 self.route_by_power();
                 self.route_clients(term);

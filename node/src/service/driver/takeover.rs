@@ -11,21 +11,21 @@ use crate::events::NoticeKind;
 use crate::service::command::Answer;
 use crate::service::jobs::cold_boot::Attempts;
 use crate::service::jobs::fetch::Fetcher;
-use crate::service::types::{Symptom, VmSettings};
+use crate::service::types::{ProblemKind, VmSettings};
 use crate::service::vm::ColdBoot;
 
 const NO_MAJORITY: &str = "a synchronous service needs a majority of the nodes; \
                            `snapctl remove` removes those that are permanently gone";
 
 /// The problems that explain a failed takeover, the most specific first.
-const CAUSES: [Symptom; 7] = [
-    Symptom::Host,
-    Symptom::Key,
-    Symptom::Start,
-    Symptom::Lost,
-    Symptom::Log,
-    Symptom::Gather,
-    Symptom::NoPrimary,
+const CAUSES: [ProblemKind; 7] = [
+    ProblemKind::Host,
+    ProblemKind::Key,
+    ProblemKind::Start,
+    ProblemKind::Lost,
+    ProblemKind::Log,
+    ProblemKind::Gather,
+    ProblemKind::NoPrimary,
 ];
 
 /// The driver's state for this node's takeovers.
@@ -62,7 +62,7 @@ impl Driver {
         }
         self.takeover.operator = Some(answer);
         self.host.requalify();
-        self.cx.problems.clear(&[Symptom::Start, Symptom::Lost, Symptom::Gather]);
+        self.cx.problems.clear(&[ProblemKind::Start, ProblemKind::Lost, ProblemKind::Gather]);
         self.machine.order_takeover(self.cx.now_ms(), options);
     }
 
@@ -83,7 +83,7 @@ impl Driver {
         if self.machine.has_primary(self.cx.now_ms()) {
             return Some(Ok(false));
         }
-        let refusal = match self.cx.problems.first_of(&[Symptom::Host, Symptom::Key]) {
+        let refusal = match self.cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]) {
             Some(problem) => problem,
             None if !reaches_enough && self.machine.has_log() => NO_MAJORITY,
             None if !reaches_enough => "its type needs a majority of the nodes",
@@ -97,7 +97,7 @@ impl Driver {
     pub(super) fn tick_order(&mut self) {
         if self.machine.awaits_operator() && !self.takeover.has_reported_wait {
             self.takeover.has_reported_wait = true;
-            let what = self.cx.problems.first_of(&[Symptom::NoPrimary]).unwrap_or_default();
+            let what = self.cx.problems.first_of(&[ProblemKind::NoPrimary]).unwrap_or_default();
             self.notify(NoticeKind::AwaitsOperator, what.to_owned());
         }
         if self.machine.has_primary(self.cx.now_ms()) {
@@ -178,7 +178,7 @@ impl Driver {
         let is_unsaved = leadership.zip(self.machine.watermark()).is_some_and(|(leadership, mark)| {
             leadership.parent.is_some() && mark.running_seq <= leadership.begun_seq()
         });
-        let causes = [Symptom::Start, Symptom::Lost, Symptom::Unhealthy];
+        let causes = [ProblemKind::Start, ProblemKind::Lost, ProblemKind::Unhealthy];
         match self.host.own_fault() {
             Some(what) if matches!(input, Input::StartFailed { .. }) => self.on_node_failure(term, what),
             _ if is_unsaved && self.takeover.attempts.vm_failed() => {

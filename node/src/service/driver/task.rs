@@ -11,7 +11,7 @@ use super::{Driver, ServiceParts, ServicePolicy};
 use crate::config::DurabilityMode;
 use crate::service::handle::{Endpoints, ServiceHandle};
 use crate::service::jobs::probe::Prober;
-use crate::service::types::{Symptom, VmSettings};
+use crate::service::types::{ProblemKind, VmSettings};
 use crate::service::vm::VmCommand;
 
 /// New settings, and the signal that they are in effect.
@@ -74,7 +74,7 @@ impl Driver {
         self.cx.sites.is_wanted = parts.policy.site_durability;
         let branches = branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed);
         self.machine.reconfigure(parts.machine, parts.rule, branches);
-        self.cx.track(Symptom::Host, parts.problem);
+        self.cx.track(ProblemKind::Host, parts.problem);
         self.admission.set_kind(parts.kind);
         self.copier.reconfigure(parts.kind, settings);
         self.driller.reconfigure(parts.drill, settings, self.cx.now_ms());

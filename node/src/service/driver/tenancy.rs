@@ -11,7 +11,7 @@ use crate::hosting::drain::Duty;
 use crate::hosting::messages::{Answer, Question};
 use crate::service::command::Command;
 use crate::service::jobs::probe::Prober;
-use crate::service::types::{Flag, Symptom};
+use crate::service::types::{Flag, ProblemKind};
 
 /// The first and the longest wait before another move. Each move that fails, or that the service returns from, has
 /// made its clients wait.
@@ -69,7 +69,7 @@ impl Driver {
             is_fetching,
             is_unproven: !self.machine.has_run_steadily(self.cx.now_ms())
                 || self.prober.as_ref().is_some_and(Prober::awaits_answer)
-                || self.cx.problems.has(Symptom::Unhealthy),
+                || self.cx.problems.has(ProblemKind::Unhealthy),
         }
     }
 

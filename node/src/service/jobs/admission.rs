@@ -7,7 +7,7 @@ use super::host::Host;
 use crate::config::ServiceType;
 use crate::limits;
 use crate::service::commit::Target;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::{VmCommand, VmThread};
 
 /// The reason why no client is served.
@@ -113,7 +113,7 @@ impl Admission {
     }
 
     fn report(&self, cx: &mut Context, machine: &Machine) {
-        let Some(closed) = self.closed else { return cx.problems.clear(&[Symptom::Admission]) };
+        let Some(closed) = self.closed else { return cx.problems.clear(&[ProblemKind::Admission]) };
         let clients = if self.refuses() { "are refused" } else { "wait" };
         let what = match closed {
             Closed::Minority => {
@@ -131,9 +131,9 @@ impl Admission {
             ),
         };
         if machine.role() == Role::Server {
-            cx.raise(Symptom::Admission, what);
+            cx.raise(ProblemKind::Admission, what);
         } else {
-            cx.show(Symptom::Admission, what);
+            cx.show(ProblemKind::Admission, what);
         }
     }
 

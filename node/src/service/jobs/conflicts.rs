@@ -5,7 +5,7 @@ use sustain_failover::branches::Divergence;
 
 use super::Context;
 use crate::service::status::{Conflict, ConflictKind};
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 
 /// How long two primaries may coexist before that is a problem: several rounds of arbitration.
 const RIVAL_MS: u64 = 10_000;
@@ -30,7 +30,7 @@ impl Conflicts {
         let split = rival.filter(|_| now_ms >= since_ms + RIVAL_MS).map(|rival| {
             format!("{} is a second primary, and the two cannot reach each other", cx.names.of(&rival.node))
         });
-        cx.track(Symptom::Rival, split);
+        cx.track(ProblemKind::Rival, split);
         let is_settled = rival.is_none() && !machine.is_switching() && !machine.awaits_better_branch(now_ms);
         let Some(running) = machine.live_primary(now_ms).filter(|_| is_settled) else { return };
         let describe = |Divergence { tip, snapshot, is_rollback }| Conflict {
@@ -42,7 +42,7 @@ impl Conflicts {
         let list: Vec<Conflict> = machine.divergences(running).into_iter().map(describe).collect();
         if list.len() > self.list.len() {
             // Each further conflict gets a warning of its own.
-            cx.problems.clear(&[Symptom::Conflict]);
+            cx.problems.clear(&[ProblemKind::Conflict]);
         }
         let what = list.last().map(|Conflict { kind, node, seq, .. }| {
             let what = match kind {
@@ -59,6 +59,6 @@ impl Conflicts {
             )
         });
         self.list = list;
-        cx.track(Symptom::Conflict, what);
+        cx.track(ProblemKind::Conflict, what);
     }
 }

@@ -13,7 +13,7 @@ use crate::config::compose::STATUS_PORT;
 use crate::service::command::Command;
 use crate::service::commit::Target;
 use crate::service::proxy::direct::connect_with_priority;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::types::application::{Docker, absent_shares, is_nearly_full};
 
 /// Fits the 128 containers that the appliance reports.
@@ -46,7 +46,7 @@ impl ContainerWatch {
         let term = target.upstream().map(|upstream| upstream.term);
         if term != self.term {
             *self = Self { term, ..Self::default() };
-            cx.problems.clear(&[Symptom::Containers]);
+            cx.problems.clear(&[ProblemKind::Containers]);
         }
         let Some(term) = term else { return };
         if cx.now_ms() < self.due_ms {
@@ -75,14 +75,14 @@ impl ContainerWatch {
             .collect();
         failing.extend(docker.failing().map(|it| format!("the container {}", it.describe())));
         if docker == Docker::Unaddressed {
-            cx.show(Symptom::Containers, "the guest has no address on the LAN".to_owned());
+            cx.show(ProblemKind::Containers, "the guest has no address on the LAN".to_owned());
         } else if docker.containers().is_none() {
             // This happens at every boot, so it is not logged.
-            cx.show(Symptom::Containers, "Docker does not answer".to_owned());
+            cx.show(ProblemKind::Containers, "Docker does not answer".to_owned());
         } else if failing.is_empty() {
-            cx.problems.clear(&[Symptom::Containers]);
+            cx.problems.clear(&[ProblemKind::Containers]);
         } else if !docker.failing().eq(self.docker.failing()) || absent != self.absent_shares {
-            cx.raise(Symptom::Containers, failing.join("; "));
+            cx.raise(ProblemKind::Containers, failing.join("; "));
         }
         self.docker = docker;
         self.absent_shares = absent;

@@ -21,7 +21,7 @@ use crate::replica::scrub::ScrubWatch;
 use crate::service::command::Command;
 use crate::service::commit::SharedLog;
 use crate::service::types::sites::Sites;
-use crate::service::types::{Notes, Symptom, Symptoms, UnreadableLog};
+use crate::service::types::{Notes, ProblemKind, Problems, UnreadableLog};
 
 pub(crate) struct Context {
     pub(crate) service: ServiceName,
@@ -43,7 +43,7 @@ pub(crate) struct Context {
     /// The notes of each peer's last view. A peer of an older release has none.
     pub(crate) notes: BTreeMap<NodeId, Notes>,
     pub(crate) unreadable_logs: BTreeMap<NodeId, UnreadableLog>,
-    pub(crate) problems: Symptoms,
+    pub(crate) problems: Problems,
     pub(crate) events: Arc<EventLog>,
     /// The driver's inbox.
     pub(crate) inbox: mpsc::Sender<Command>,
@@ -79,18 +79,18 @@ impl Context {
     }
 
     /// Shows a problem in the status, without logging it.
-    pub(crate) fn show(&mut self, kind: Symptom, what: String) {
+    pub(crate) fn show(&mut self, kind: ProblemKind, what: String) {
         self.problems.set(kind, what, self.clock.now_ms());
     }
 
     /// Shows a problem in the status and logs it.
-    pub(crate) fn raise(&mut self, kind: Symptom, what: String) {
+    pub(crate) fn raise(&mut self, kind: ProblemKind, what: String) {
         self.show(kind, what.clone());
         self.warn(what);
     }
 
     /// Sets, updates or clears a problem that is checked repeatedly. Only its onset is logged.
-    pub(crate) fn track(&mut self, kind: Symptom, what: Option<String>) {
+    pub(crate) fn track(&mut self, kind: ProblemKind, what: Option<String>) {
         match what {
             None => self.problems.clear(&[kind]),
             Some(what) if self.problems.has(kind) => self.show(kind, what),

@@ -20,7 +20,7 @@ use crate::limits;
 use crate::service::command::{Command, CopyUpdate};
 use crate::service::commit::{Ports, Target};
 use crate::service::proxy::Copies;
-use crate::service::types::{COPY_DIRECTORY, Symptom, VmSettings};
+use crate::service::types::{COPY_DIRECTORY, ProblemKind, VmSettings};
 use crate::service::vm::{CancelOnDrop, auxiliary};
 
 /// Starts and stops this node's copy. Dropping it stops the copy.
@@ -72,7 +72,7 @@ impl Copier {
                 Some("its data may change, which a copy would miss: only a service of type 0 can have copies")
             }
             Role::Server => Some("the service already runs there"),
-            _ if cx.problems.has(Symptom::Host) => Some("that node cannot run the service"),
+            _ if cx.problems.has(ProblemKind::Host) => Some("that node cannot run the service"),
             _ => None,
         };
         if let Some(refusal) = refusal {
@@ -80,7 +80,7 @@ impl Copier {
         }
         (self.is_wanted, self.retry_ms) = (is_wanted, 0);
         self.file.write(&cx.tasks, &is_wanted);
-        cx.problems.clear(&[Symptom::Copy]);
+        cx.problems.clear(&[ProblemKind::Copy]);
         Ok(())
     }
 
@@ -139,13 +139,16 @@ impl Copier {
             CopyUpdate::Running(ports) => {
                 tracing::info!(service = %cx.service, "a copy of the service runs here");
                 self.copies.set_local(Some(ports));
-                cx.problems.clear(&[Symptom::Copy]);
+                cx.problems.clear(&[ProblemKind::Copy]);
             }
             CopyUpdate::Ended(outcome) => {
                 self.copies.set_local(None);
                 (self.running, self.retry_ms) = (None, cx.now_ms() + limits::COPY_RETRY_MS);
                 if let Err(why) = outcome {
-                    cx.raise(Symptom::Copy, format!("this node's copy of the service is not running: {why}"));
+                    cx.raise(
+                        ProblemKind::Copy,
+                        format!("this node's copy of the service is not running: {why}"),
+                    );
                 }
             }
         }

@@ -24,7 +24,7 @@ use crate::replica::log::LogReplicas;
 use crate::service::command::{Answer, Command, Downloaded};
 use crate::service::commit::Ports;
 use crate::service::status::{DrillOutcome, DrillReport};
-use crate::service::types::{DRILL_DIRECTORY, Symptom, VmSettings};
+use crate::service::types::{DRILL_DIRECTORY, ProblemKind, VmSettings};
 use crate::service::vm::{CancelOnDrop, Start, auxiliary};
 
 /// How a restored service is probed, and how often drills run.
@@ -192,14 +192,14 @@ impl Driller {
         match &report.failure {
             None => {
                 tracing::info!(service = %cx.service, seq = report.seq, "drill passed");
-                cx.problems.clear(&[Symptom::Drill]);
+                cx.problems.clear(&[ProblemKind::Drill]);
             }
             Some(why) => {
                 let what = format!(
                     "a drill failed: the service does not resume from snapshot {}: {why}",
                     report.seq
                 );
-                cx.raise(Symptom::Drill, what);
+                cx.raise(ProblemKind::Drill, what);
             }
         }
         self.last = Some(report.clone());

@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use super::Context;
 use crate::events::{EventLog, Happening};
 use crate::service::command::Command;
-use crate::service::types::{Symptom, VmSettings};
+use crate::service::types::{ProblemKind, VmSettings};
 
 pub(crate) struct Fetcher {
     /// The regions that may be fetched after the VM has resumed.
@@ -77,7 +77,7 @@ impl Gather {
             return Command::Input(Input::Renamed { term, former: snapshot, current });
         }
         let what = error_chain(error);
-        let _ = self.inbox.send(Command::Problem(Symptom::Gather, what.clone())).await;
+        let _ = self.inbox.send(Command::Problem(ProblemKind::Gather, what.clone())).await;
         self.events.add(Happening::Problem { service: Some(self.service), what: what.clone() });
         if is_store_failure(error) {
             return Command::NodeFailed(term, what);
@@ -260,7 +260,7 @@ mod tests {
         }
         assert!(problems.try_recv().is_err());
         assert!(matches!(gather(dropped).await, Input::GatherFailed { .. }));
-        assert!(matches!(problems.try_recv(), Ok(Command::Problem(Symptom::Gather, _))));
+        assert!(matches!(problems.try_recv(), Ok(Command::Problem(ProblemKind::Gather, _))));
         cluster.shutdown().await;
     }
 }

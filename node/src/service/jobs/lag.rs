@@ -8,7 +8,7 @@ use sustain_proto::wire::Heartbeat;
 use super::Context;
 use crate::clock::millis;
 use crate::limits;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 
 #[derive(Debug, Default)]
 pub(crate) struct LagMonitor {
@@ -48,7 +48,7 @@ impl LagMonitor {
         let numbers = |mark: &Heartbeat| (mark.running_seq.max(1), mark.durable.map_or(0, |(_, seq)| seq));
         let Some((running, durable)) = mark.map(numbers) else {
             *self = Self { growth: DurableGrowth { seq: 0, at_ms: now_ms }, degraded_since_ms: None };
-            return cx.problems.clear(&[Symptom::Lag, Symptom::Level]);
+            return cx.problems.clear(&[ProblemKind::Lag, ProblemKind::Level]);
         };
         self.check_level(cx, machine, now_ms);
         let behind_ms = self.growth.behind_ms((running, durable), now_ms);
@@ -68,7 +68,7 @@ impl LagMonitor {
             };
             format!("no new snapshot has become durable for {seconds} s: {holders}{causes}")
         });
-        cx.track(Symptom::Lag, what);
+        cx.track(ProblemKind::Lag, what);
     }
 
     /// Checks that the newest durable snapshot still meets the tolerance after nodes were lost or removed. A short
@@ -77,7 +77,7 @@ impl LagMonitor {
         let durable = machine.watermark().filter(|mark| mark.durable.is_some());
         let Some(level) = durable.map(|mark| mark.level).filter(|level| *level < cx.tolerance) else {
             self.degraded_since_ms = None;
-            return cx.problems.clear(&[Symptom::Level]);
+            return cx.problems.clear(&[ProblemKind::Level]);
         };
         let since_ms = *self.degraded_since_ms.get_or_insert(now_ms);
         if now_ms.saturating_sub(since_ms) > late_after_ms(cx.interval) {
@@ -86,7 +86,7 @@ impl LagMonitor {
                 "the newest durable snapshot survives the loss of {level} other nodes now, but the tolerance is \
                  {tolerance}{causes}"
             );
-            cx.track(Symptom::Level, Some(what));
+            cx.track(ProblemKind::Level, Some(what));
         }
     }
 }

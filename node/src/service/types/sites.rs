@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sustain_gossip::Members;
 use sustain_proto::{NodeId, site_of};
 
-use super::{Flag, PulseBits};
+use super::{ConditionBits, Flag};
 use crate::service::status::SiteStatus;
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Sites {
     }
 
     /// The status that follows from a primary's conditions; none if it has no label.
-    pub(crate) fn status(&self, primary: NodeId, conditions: PulseBits) -> Option<SiteStatus> {
+    pub(crate) fn status(&self, primary: NodeId, conditions: ConditionBits) -> Option<SiteStatus> {
         Some(SiteStatus {
             domain: self.domain(primary)?.clone(),
             is_only_site: self.outside(primary).next().is_none(),
@@ -97,7 +97,7 @@ mod tests {
             (["", "a", "b"], true, None),
         ] {
             let sites = sites(&labels, is_wanted);
-            let status = sites.status(id(0), PulseBits::default());
+            let status = sites.status(id(0), ConditionBits::default());
             assert_eq!(status.map(|it| (it.is_required, it.is_only_site)), expected, "{labels:?}");
             assert_eq!(sites.lacks(id(0), |node| *node == id(1)), expected == Some((true, false)));
             assert!(!sites.lacks(id(0), |node| *node == id(2)));

@@ -18,7 +18,7 @@ use super::rebase::Staging;
 use super::replay::Tail;
 use crate::service::commit::Ports;
 use crate::service::types::requests::{Freed, Seed};
-use crate::service::types::{Symptom, VmSettings};
+use crate::service::types::{ProblemKind, VmSettings};
 
 /// A command to the VM thread.
 pub(crate) enum VmCommand {
@@ -199,7 +199,7 @@ pub(crate) enum VmReport {
     },
     Warning(String),
     /// A problem that the status shows until it is cleared.
-    Problem(Symptom, String),
+    Problem(ProblemKind, String),
 }
 
 /// A VM that has started, was replaced, or has powered on or off.

@@ -20,7 +20,7 @@ use super::restore::{PrepareError, Prepared, Restorer};
 use super::revert::Revert;
 use super::running::{Position, Running};
 use super::thread::{Slot, Worker};
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::types::requests::Seed;
 
 fn text(error: impl Error) -> String {
@@ -190,7 +190,7 @@ impl Worker {
             // An election restores the same snapshot, on any node.
             Err(error) => {
                 let what = format!("the VM is lost: {}", text(error));
-                self.report(VmReport::Problem(Symptom::Lost, what.clone()));
+                self.report(VmReport::Problem(ProblemKind::Lost, what.clone()));
                 self.report(VmReport::Input(Input::Exited { term: position.term }));
                 Err(what)
             }

@@ -34,7 +34,8 @@ use crate::limits;
 use crate::replica::repair::Repairer;
 use crate::service::commit::{Ports, Signals};
 use crate::service::types::{
-    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY, Symptom, VmSettings, current_hardware,
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY, ProblemKind, VmSettings,
+    current_hardware,
 };
 
 /// A handle on the thread.
@@ -334,7 +335,7 @@ impl Worker {
                 self.settings.service
             );
         }
-        self.report(VmReport::Problem(Symptom::Start, what.clone()));
+        self.report(VmReport::Problem(ProblemKind::Start, what.clone()));
         self.report(if is_node_failure(error) {
             VmReport::NodeFailed(term, what)
         } else {
@@ -641,7 +642,7 @@ impl Worker {
         if let Some(how) = running.exited() {
             let term = running.term();
             let lost = std::mem::replace(&mut self.vm, Slot::Nothing);
-            self.report(VmReport::Problem(Symptom::Lost, format!("the VM is lost: {how}")));
+            self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {how}")));
             self.report(VmReport::Input(Input::Exited { term }));
             // Dropped last, because that waits for a running rebase.
             drop(lost);
@@ -666,7 +667,7 @@ impl Worker {
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);
         }
-        // A checkpoint has changed the backlog, and any command to the VM has released its brake.
+        // A checkpoint has changed the backlog, and any command to the VM has released its throttle setting.
         running.regulate();
         reports.into_iter().for_each(|report| self.report(report));
         if let Some(report) = woken {

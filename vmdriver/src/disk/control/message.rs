@@ -50,7 +50,7 @@ pub(crate) enum Request {
     /// Like `Hurry`, but reads first get some seconds to complete.
     Drain,
     /// Admit large reads until they add up to this size, or without one all, and pace trims.
-    RationReads {
+    LimitReads {
         bytes: Option<u64>,
     },
     /// List the reads since the last such request. A repeat may lose the list, which is only a hint.
@@ -71,7 +71,7 @@ pub(crate) enum Reply {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stream_end: Option<u64>,
     },
-    Rationed(Traffic),
+    Limited(Traffic),
     Reads(Vec<Range<u64>>),
     /// The layer is empty and remains active.
     Unwritten,
@@ -90,7 +90,7 @@ pub(crate) struct Traffic {
     pub(crate) dirty_bytes: u64,
     /// The size of the reads that `TakeReads` would list.
     pub(crate) read_bytes: u64,
-    /// Whether a read was waiting for a ration.
+    /// Whether a read was waiting for a quota.
     pub(crate) wants_reads: bool,
     /// Whether trims are queued.
     #[serde(default)]

@@ -199,8 +199,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Renews the ration of large reads and the pacing of trims, and reports what the guest has done.
-    pub(crate) fn ration(&self, read_bytes: Option<u64>) -> Traffic {
+    /// Renews the quota of large reads and the pacing of trims, and reports what the guest has done.
+    pub(crate) fn quota(&self, read_bytes: Option<u64>) -> Traffic {
         let trims = &self.volume.trims;
         trims.pace(Instant::now(), read_bytes);
         let (data, zero) = self.volume.stack().active().map().count().unwrap_or_default();

@@ -96,7 +96,7 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             Ok(()) => Reply::Done,
             Err(error) => Reply::Refused { reason: error.to_string() },
         },
-        Request::RationReads { bytes } => Reply::Rationed(engine.ration(bytes)),
+        Request::LimitReads { bytes } => Reply::Limited(engine.quota(bytes)),
         Request::TakeReads => Reply::Reads(std::mem::take(&mut *engine.volume().reads.lock()).ranges),
         Request::Hurry | Request::Drain => {
             engine.hurry(if request == Request::Drain { DRAIN_TIMEOUT } else { Duration::ZERO });

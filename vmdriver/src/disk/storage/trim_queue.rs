@@ -70,11 +70,11 @@ pub(crate) struct TrimQueue {
 
 impl TrimQueue {
     /// Makes trims wait in the queue for a while, because the node is taking checkpoints of the guest's memory. The
-    /// node gives reads a ration of zero while its log is behind, which stops trims too until there is a larger one.
-    pub(crate) fn pace(&self, now: Instant, read_ration: Option<u64>) {
+    /// node gives reads a quota of zero while its log is behind, which stops trims too until there is a larger one.
+    pub(crate) fn pace(&self, now: Instant, read_quota: Option<u64>) {
         let mut state = self.state.lock();
         state.paced_until = Some(now + TRIM_PACING_LIFETIME);
-        if let Some(bytes) = read_ration {
+        if let Some(bytes) = read_quota {
             state.is_held = bytes == 0;
         }
         self.wake(&state);

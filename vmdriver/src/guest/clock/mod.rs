@@ -21,7 +21,7 @@ use crate::limits::{
 use correction::ClockError;
 pub(crate) use history::ClockHistory;
 use sustain_base::error_chain;
-use sustain_proto::Brake;
+use sustain_proto::ThrottleSetting;
 
 /// One guest's clock, shared by the VM's thread and the thread that runs [`Clock::maintain`].
 #[derive(Debug, Default)]
@@ -134,11 +134,11 @@ impl Clock {
         Ok(u64::try_from(guest_ms).unwrap_or(0))
     }
 
-    /// Rations the corrections of a guest that has a brake, as every synchronous one does.
-    pub(crate) fn note_brake(&self, brake: Brake) {
+    /// Limits the corrections of a guest that has a throttle setting, as every synchronous one does.
+    pub(crate) fn note_setting(&self, setting: ThrottleSetting) {
         let mut state = self.state.lock();
-        state.was_throttled |= brake.is_tight;
-        state.is_synchronous = brake != Brake::default();
+        state.was_throttled |= setting.is_tight;
+        state.is_synchronous = setting != ThrottleSetting::default();
     }
 
     /// Checks and corrects the clock until the VM ends.

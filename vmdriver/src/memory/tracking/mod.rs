@@ -12,7 +12,7 @@ mod compare;
 mod kernel;
 mod pagemap;
 mod preload;
-mod rations;
+mod quotas;
 
 use std::fs::File;
 use std::io;
@@ -24,7 +24,7 @@ use super::page_set::PageSet;
 use compare::CompareTracker;
 pub(crate) use kernel::KernelTracker;
 pub(crate) use preload::{Preload, TrackingError};
-pub(crate) use rations::Rations;
+pub(crate) use quotas::Quotas;
 
 /// Finds written pages.
 pub(crate) trait Tracker: Send {

@@ -19,7 +19,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg,
 use rustix::process::getpgid;
 
 use self::message::{REPORT_BYTES, Report, Step, VARIABLE};
-use super::Rations;
+use super::Quotas;
 use crate::limits::{PRELOAD_REPORT_TIMEOUT, PRELOAD_STRANGERS_MAX};
 use crate::sys::confinement::{Confinement, Right};
 use crate::sys::memory_file;
@@ -131,7 +131,7 @@ fn refused(step: Step, errno: i32) -> TrackingError {
 pub(crate) struct Preload {
     listener: UnixListener,
     library: File,
-    pub(crate) rations: Rations,
+    pub(crate) quotas: Quotas,
     /// The value of [`VARIABLE`], if the library tracks a file.
     announcement: Option<OsString>,
     bytes: u64,
@@ -166,7 +166,7 @@ impl Preload {
         let bytes = metadata.as_ref().map_or(0, std::fs::Metadata::len);
         let announcement =
             metadata.map(|file| format!("{bytes}:{}:{}:{name}", file.dev(), file.ino()).into());
-        Ok(Self { listener, library, rations: Rations::new()?, announcement, bytes })
+        Ok(Self { listener, library, quotas: Quotas::new()?, announcement, bytes })
     }
 
     pub(crate) const fn is_tracking(&self) -> bool {
@@ -186,9 +186,9 @@ impl Preload {
             library.push(others);
         }
         let mut line: Vec<OsString> = vec!["env".into()];
-        let rations = self.rations.pass(confinement)?;
+        let quotas = self.quotas.pass(confinement)?;
         let announcement = self.announcement.clone().map(|text| (VARIABLE, text));
-        for (name, value) in [("LD_PRELOAD", library), rations].into_iter().chain(announcement) {
+        for (name, value) in [("LD_PRELOAD", library), quotas].into_iter().chain(announcement) {
             let mut setting = OsString::from(name);
             setting.push("=");
             setting.push(value);

@@ -19,7 +19,7 @@ use crate::api::monitor::restore_points::RestorePoint;
 use crate::api::monitor::timeline::Timeline;
 use crate::api::monitor::{Board, Failover, Finding, Tracked, Verdict, graph};
 use crate::service::application::Application;
-use crate::service::vitals::{Fitness, Vitals};
+use crate::service::service_health::{ServiceHealth, StandbyHealth};
 
 /// The path, media type and contents of each file.
 const FILES: [(&str, &str, &str); 4] = [
@@ -134,7 +134,7 @@ fn assemble<'a>(
     all.sort_by_key(|tracked| std::cmp::Reverse(tracked.verdict.safety));
     let named = all.iter().find(|one| Some(one.verdict.service.as_str()) == selection.service.as_deref());
     let selected = named.or(all.first()).copied();
-    let vitals = selected.and_then(|tracked| tracked.vitals.as_deref());
+    let service_health = selected.and_then(|tracked| tracked.service_health.as_deref());
     let own = Node {
         name: &state.config.name,
         domain: state.config.own().map_or("", |own| &own.domain),
@@ -142,7 +142,7 @@ fn assemble<'a>(
         is_reachable: true,
         for_ms: 0,
         rtt_ms: None,
-        role: vitals.map(|vitals| role(vitals, state.cluster.node_id())),
+        role: service_health.map(|service_health| role(service_health, state.cluster.node_id())),
     };
     let others = peers.iter().map(|PeerStatus { peer, reachable, for_ms, rtt_ms, .. }| Node {
         name: &peer.name,
@@ -151,7 +151,7 @@ fn assemble<'a>(
         is_reachable: *reachable,
         for_ms: *for_ms,
         rtt_ms: *rtt_ms,
-        role: vitals.map(|vitals| role(vitals, peer.id)),
+        role: service_health.map(|service_health| role(service_health, peer.id)),
     });
     let mut nodes: Vec<Node<'_>> = std::iter::once(own).chain(others).take(NODES_MAX).collect();
     nodes.sort_by_key(|node| node.name);
@@ -168,7 +168,7 @@ fn assemble<'a>(
         detail: selected.map(|tracked| Detail {
             service: &tracked.verdict.service,
             history: tracked.history.series(selection.range),
-            branches: vitals.map(graph::of).unwrap_or_default(),
+            branches: service_health.map(graph::of).unwrap_or_default(),
             restore_points: restore_points(board, &tracked.verdict.service),
         }),
         events: &board.timeline,
@@ -190,15 +190,17 @@ fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
         host_port: port.listen.port(),
         guest_port: port.guest_port,
     });
-    let vitals = tracked.vitals.as_ref();
-    let primary = vitals.and_then(|vitals| vitals.primary.as_ref()).filter(|primary| primary.is_established);
-    let replication = vitals.map(|vitals| vitals.replication).unwrap_or_default();
+    let service_health = tracked.service_health.as_ref();
+    let primary = service_health
+        .and_then(|service_health| service_health.primary.as_ref())
+        .filter(|primary| primary.is_established);
+    let replication = service_health.map(|service_health| service_health.replication).unwrap_or_default();
     let cost = overview::cost(state, tracked);
     Service {
         verdict: &tracked.verdict,
         primary: primary.map(|primary| primary.name.as_str()),
-        is_sync: vitals.is_some_and(|vitals| vitals.has_log()),
-        is_disk_only: vitals.is_some_and(|vitals| vitals.is_disk_only),
+        is_sync: service_health.is_some_and(|service_health| service_health.has_log()),
+        is_disk_only: service_health.is_some_and(|service_health| service_health.is_disk_only),
         lag_ms: replication.lag_ms.max(replication.peak_lag_ms),
         durable_seq: replication.durable.map(|(seq, _)| seq),
         ports: ports.collect(),
@@ -206,19 +208,25 @@ fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
         traffic: tracked.traffic().map(|traffic| traffic.to_string()),
         cost: cost.as_ref().map(ToString::to_string),
         advice: cost.and_then(|cost| cost.advice),
-        application: vitals.and_then(|vitals| vitals.docker.as_ref()).map(Application::from),
+        application: service_health
+            .and_then(|service_health| service_health.docker.as_ref())
+            .map(Application::from),
     }
 }
 
-fn role(vitals: &Vitals, node: NodeId) -> &'static str {
-    let primary = vitals.primary.as_ref().filter(|primary| primary.term.node == node);
-    let standby = vitals.standbys.iter().find(|(id, ..)| *id == node).map(|(.., fitness)| *fitness);
+fn role(service_health: &ServiceHealth, node: NodeId) -> &'static str {
+    let primary = service_health.primary.as_ref().filter(|primary| primary.term.node == node);
+    let standby = service_health
+        .standbys
+        .iter()
+        .find(|(id, ..)| *id == node)
+        .map(|(.., standby_health)| *standby_health);
     match (primary.map(|primary| primary.is_established), standby) {
         (Some(true), _) => "primary",
         (Some(false), _) => "taking-over",
-        (None, Some(Fitness::Ready)) => "standby",
-        (None, Some(Fitness::Unfit | Fitness::Unproven)) => "unfit",
-        (None, Some(Fitness::Unreachable | Fitness::SwitchedOff)) => "absent",
+        (None, Some(StandbyHealth::Ready)) => "standby",
+        (None, Some(StandbyHealth::Unfit | StandbyHealth::Unproven)) => "unfit",
+        (None, Some(StandbyHealth::Unreachable | StandbyHealth::SwitchedOff)) => "absent",
         (None, None) => "storage",
     }
 }

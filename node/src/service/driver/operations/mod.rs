@@ -20,7 +20,7 @@ use crate::service::jobs::apply;
 use crate::service::jobs::choose::choose;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::jobs::host::printable;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::types::requests::{Freed, Order, Outcome, Progress, Request, Response, Seed};
 use crate::service::vm::VmCommand;
 use crate::{exit, limits};
@@ -295,7 +295,7 @@ impl Driver {
             seed,
         });
         self.operations.unfinished = None;
-        self.cx.problems.clear(&[Symptom::Power]);
+        self.cx.problems.clear(&[ProblemKind::Power]);
         self.route_by_power();
     }
 
@@ -320,7 +320,7 @@ impl Driver {
             is_pinned_here: holds(self.pins.list()),
             is_pinned_elsewhere: 2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1
                 && views().filter(|view| holds(&view.pins)).count() >= needed.min(standbys),
-            snapshot_error: self.cx.problems.first_of(&[Symptom::Snapshot]).map(str::to_owned),
+            snapshot_error: self.cx.problems.first_of(&[ProblemKind::Snapshot]).map(str::to_owned),
         }
     }
 
@@ -367,7 +367,8 @@ impl Driver {
         match (next, &self.operations.current) {
             (Some(Next::Apply(update)), Some(current)) => {
                 // A probe that the old version fails says nothing about the new one.
-                let is_failing = self.cx.problems.first_of(&[Symptom::Probe, Symptom::Unhealthy]).is_some();
+                let is_failing =
+                    self.cx.problems.first_of(&[ProblemKind::Probe, ProblemKind::Unhealthy]).is_some();
                 let prober = self.prober.as_ref().filter(|_| !update.skips_probe && !is_failing);
                 let probe = prober.and_then(|prober| prober.for_update(self.local.ports.as_ref()?));
                 self.operations.trial = Trial::Open(Some(apply::start(&self.cx, current.id, update, probe)));
@@ -452,7 +453,7 @@ impl Driver {
 
     /// The service has failed its probes. Returns whether the current command deals with that.
     pub(super) fn operation_unhealthy(&mut self) -> bool {
-        let why = self.cx.problems.first_of(&[Symptom::Unhealthy]).unwrap_or_default().to_owned();
+        let why = self.cx.problems.first_of(&[ProblemKind::Unhealthy]).unwrap_or_default().to_owned();
         let now_ms = self.cx.now_ms();
         let next = self
             .operations
@@ -471,7 +472,7 @@ impl Driver {
         let has_booted =
             |logic: &Operation| logic.is_saving() && matches!(logic.goal(), Goal::Start | Goal::Restart(_));
         if self.operations.logic().is_some_and(has_booted) {
-            let why = self.cx.problems.first_of(&[Symptom::Lost]).unwrap_or("the VM is lost");
+            let why = self.cx.problems.first_of(&[ProblemKind::Lost]).unwrap_or("the VM is lost");
             self.finish(Err(Setback::Failed(why.to_owned())));
         }
     }

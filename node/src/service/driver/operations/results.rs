@@ -8,7 +8,7 @@ use crate::exit;
 use crate::failure::Failure;
 use crate::service::driver::Driver;
 use crate::service::jobs::shared_pins::pin_name;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::types::requests::Outcome;
 
 /// Results kept for callers that have not asked yet.
@@ -101,7 +101,7 @@ impl Driver {
         };
         let what = format!("cannot {} {service}: {why}", verb(goal));
         if self.local.is_off && matches!(goal, Goal::Start | Goal::Restart(_) | Goal::Reboot(_)) {
-            self.cx.raise(Symptom::Power, what.clone());
+            self.cx.raise(ProblemKind::Power, what.clone());
         } else {
             self.cx.warn(what.clone());
         }

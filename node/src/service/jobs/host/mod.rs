@@ -27,7 +27,7 @@ use super::Context;
 use crate::config::comparison::{Definition, difference};
 use crate::service::command::Command;
 use crate::service::status::{RestoreProof, Standby};
-use crate::service::types::{Symptom, VmSettings, with_hardware, with_running_hardware};
+use crate::service::types::{ProblemKind, VmSettings, with_hardware, with_running_hardware};
 use crate::service::vm::HotLink;
 use crate::service::vm::proof::{Examination, examine};
 
@@ -46,16 +46,16 @@ const SHORTAGE_SHOWN_MS: u64 = 10_000;
 const SHORTAGE_LEFT_MS: u64 = 30_000;
 
 /// The primary's problems that every node shows.
-const SHARED: [Symptom; 9] = [
-    Symptom::LanLink,
-    Symptom::Power,
-    Symptom::Space,
-    Symptom::Snapshot,
-    Symptom::Rebase,
-    Symptom::Merge,
-    Symptom::Voter,
-    Symptom::Lag,
-    Symptom::Containers,
+const SHARED: [ProblemKind; 9] = [
+    ProblemKind::LanLink,
+    ProblemKind::Power,
+    ProblemKind::Space,
+    ProblemKind::Snapshot,
+    ProblemKind::Rebase,
+    ProblemKind::Merge,
+    ProblemKind::Voter,
+    ProblemKind::Lag,
+    ProblemKind::Containers,
 ];
 
 /// The state of this host.
@@ -181,7 +181,7 @@ impl Host {
     ) {
         let has_vm = machine.role() == Role::Server;
         self.needs_proof = !has_vm && self.is_vm();
-        if !self.needs_proof || cx.problems.first_of(&[Symptom::Host, Symptom::Key]).is_some() {
+        if !self.needs_proof || cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]).is_some() {
             return self.prover.forget();
         }
         let Some((since_seq, term)) = since_seq.zip(machine.following()) else { return };
@@ -338,14 +338,14 @@ impl Host {
             self.short_since_ms = None;
         }
         let what = "the guest can hardly write, because there is too little space to save more";
-        cx.track(Symptom::Space, self.is_short_for(now_ms, SHORTAGE_SHOWN_MS).then(|| what.to_owned()));
+        cx.track(ProblemKind::Space, self.is_short_for(now_ms, SHORTAGE_SHOWN_MS).then(|| what.to_owned()));
     }
 
     /// This node's readiness, as reported to peers.
     pub(crate) fn readiness(&self, cx: &Context) -> Readiness {
-        let lasting = cx.problems.first_of(&[Symptom::Host, Symptom::Key]).map(str::to_owned);
+        let lasting = cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]).map(str::to_owned);
         let obstacle = lasting.or_else(|| self.disqualification()).or_else(|| self.doubt());
-        let obstacle = obstacle.or_else(|| cx.problems.first_of(&[Symptom::Start]).map(str::to_owned));
+        let obstacle = obstacle.or_else(|| cx.problems.first_of(&[ProblemKind::Start]).map(str::to_owned));
         Readiness {
             obstacle: obstacle.as_deref().map(printable),
             is_full: self.disk_trouble().is_some(),
@@ -417,7 +417,7 @@ impl Host {
         let primary = machine.live_primary(now_ms).map(|term| term.node);
         // A failed takeover is history once the service runs elsewhere and this node may try again.
         if primary.is_some_and(|node| node != own) && machine.eligible(now_ms) {
-            cx.problems.clear(&[Symptom::Start, Symptom::Gather, Symptom::Lost]);
+            cx.problems.clear(&[ProblemKind::Start, ProblemKind::Gather, ProblemKind::Lost]);
         }
         let theirs = primary.and_then(|node| machine.last_view(&node)).map(|view| &view.readiness);
         if primary.is_some() {
@@ -431,11 +431,11 @@ impl Host {
         let problem = primary.zip(theirs.and_then(|theirs| theirs.problem.as_deref()));
         let problem =
             problem.map(|(node, what)| format!("on the primary {}: {}", cx.names.of(&node), printable(what)));
-        cx.track(Symptom::Primary, problem);
+        cx.track(ProblemKind::Primary, problem);
         // The cluster has logged it.
         match cx.cluster.duplicate_identities().pop() {
-            Some(what) => cx.show(Symptom::Duplicate, what),
-            None => cx.problems.clear(&[Symptom::Duplicate]),
+            Some(what) => cx.show(ProblemKind::Duplicate, what),
+            None => cx.problems.clear(&[ProblemKind::Duplicate]),
         }
         // An unreachable node is the cluster's problem, until it makes this service less durable.
         let reachable =
@@ -443,7 +443,7 @@ impl Host {
         let unready: Vec<String> = reachable
             .filter_map(|one| Some(format!("{} cannot take over: {}", one.node, one.obstacle?)))
             .collect();
-        cx.track(Symptom::Standby, (!unready.is_empty()).then(|| unready.join("; ")));
+        cx.track(ProblemKind::Standby, (!unready.is_empty()).then(|| unready.join("; ")));
     }
 
     /// Keeps the reserve while the VM runs. When the disk fills and a standby has room, releases the reserve for a last

@@ -23,7 +23,7 @@ use crate::replica::log::LogReplicas;
 use crate::service::command::Command;
 use crate::service::commit::{Network, SharedLog, link};
 use crate::service::status::{LogStatus, LogVoter};
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::Tail;
 
 /// Dropping it aborts the task.
@@ -102,7 +102,7 @@ impl LogLeader {
         if is_forced {
             cx.warn("an operator has accepted the loss of data: acknowledged writes may be missing");
         }
-        cx.problems.clear(&[Symptom::Log]);
+        cx.problems.clear(&[ProblemKind::Log]);
         self.campaign = None;
         self.failure = None;
         self.links.clear();
@@ -125,7 +125,7 @@ impl LogLeader {
             NotElected::Superseded(_) | NotElected::Propose(_) => None,
         };
         if is_takeover {
-            cx.track(Symptom::Log, self.failure.as_ref().map(|what| format!("no primary: {what}")));
+            cx.track(ProblemKind::Log, self.failure.as_ref().map(|what| format!("no primary: {what}")));
         }
     }
 
@@ -203,18 +203,18 @@ impl LogLeader {
         self.connect(cx, machine);
         self.salvage.tick(cx, machine, &self.replicas);
         if machine.has_primary(cx.now_ms()) {
-            cx.problems.clear(&[Symptom::Log]);
+            cx.problems.clear(&[ProblemKind::Log]);
         }
         if !machine.commits_output() {
             self.progress_ms = cx.now_ms();
             self.health = VoterHealth::default();
-            cx.problems.clear(&[Symptom::Output, Symptom::Voter]);
+            cx.problems.clear(&[ProblemKind::Output, ProblemKind::Voter]);
             return;
         }
         let what = self.obstacle(cx, machine).map(|why| format!("output waits: {why}"));
-        cx.track(Symptom::Output, what);
+        cx.track(ProblemKind::Output, what);
         let what = self.sick_voters(cx, machine, own_trouble);
-        cx.track(Symptom::Voter, what);
+        cx.track(ProblemKind::Voter, what);
     }
 
     /// Adapts the voters to the members, and keeps a link to each reachable replica.

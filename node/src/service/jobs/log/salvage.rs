@@ -18,7 +18,7 @@ use crate::replica::log_tails::TailFiles;
 use crate::replica::logged::changes_after;
 use crate::service::command::Command;
 use crate::service::jobs::Context;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::{begin_push, ingest_unsaved};
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -78,9 +78,9 @@ impl Salvage {
         if let Err(why) = outcome {
             self.retry_ms = Some(cx.now_ms() + limits::LOG_TAIL_RETRY_MS);
             let what = format!("writes that the service may lack cannot be saved as a snapshot: {why}");
-            cx.track(Symptom::Merge, Some(what));
+            cx.track(ProblemKind::Merge, Some(what));
         } else if self.retry_ms.take().is_some() {
-            cx.problems.clear(&[Symptom::Merge]);
+            cx.problems.clear(&[ProblemKind::Merge]);
         }
     }
 }

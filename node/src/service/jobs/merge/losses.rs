@@ -18,7 +18,7 @@ use crate::service::command::{Answer, Command, LossRequest, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;
 use crate::service::status::Loss;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::{clock, limits};
 
 /// The contents of `losses.json`.
@@ -173,7 +173,7 @@ impl Losses {
     /// Records a loss and answers the caller. There is no loss if the VM stopped before it took effect.
     pub(crate) fn declared(&mut self, cx: &mut Context, loss: Option<Loss>, answer: Option<Answer<Loss>>) {
         let Some(loss) = loss else { return reply(answer, Err(super::MergeError::Stopped.to_string())) };
-        cx.problems.clear(&[Symptom::Merge]);
+        cx.problems.clear(&[ProblemKind::Merge]);
         let (service, node, why) = (cx.service.clone(), loss.node.clone(), loss.why.clone());
         tracing::warn!(%service, node, snapshot = %loss.snapshot.short(), seq = loss.seq, why, "branch declared lost");
         cx.events.add(Happening::GivenUp { service, node, from_seq: loss.seq, why });

@@ -33,7 +33,7 @@ use crate::events::Happening;
 use crate::limits;
 use crate::service::command::{Command, MergeCommand};
 use crate::service::status::Unmerged;
-use crate::service::types::{MERGE_DIRECTORY, Symptom, VmSettings};
+use crate::service::types::{MERGE_DIRECTORY, ProblemKind, VmSettings};
 use crate::service::vm::{CancelOnDrop, VmCommand};
 
 /// Tracks the other branches, and merges them if the service has a helper.
@@ -223,14 +223,14 @@ impl Merger {
                 if head.note_merge(Held { term, seq }, &mut self.forks) {
                     self.file.write(&cx.tasks, &self.forks);
                 }
-                cx.problems.clear(&[Symptom::Merge]);
+                cx.problems.clear(&[ProblemKind::Merge]);
                 cx.events.add(Happening::Joined { service: cx.service.clone(), from_seq, bytes, seq });
             }
             Err(why) => {
                 self.merges.failed(cx.now_ms());
                 let node = cx.names.of(&head.held.term.node);
                 let what = format!("the branch of {node} up to snapshot {from_seq} is not merged yet: {why}");
-                cx.raise(Symptom::Merge, what);
+                cx.raise(ProblemKind::Merge, what);
             }
         }
     }

@@ -14,7 +14,7 @@ use super::{Merger, absorb};
 use crate::service::command::{Command, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 
 /// The wait after a pin has failed, as it does on a full disk.
 const PIN_RETRY_MS: u64 = 5_000;
@@ -173,7 +173,7 @@ impl Resolver {
                 Reply::Resolved(Box::new(Resolution { term, restored: command.restored, pinned }))
             }
             None => {
-                let causes = [Symptom::Snapshot, Symptom::Start, Symptom::Gather];
+                let causes = [ProblemKind::Snapshot, ProblemKind::Start, ProblemKind::Gather];
                 let cause = cx.problems.first_of(&causes).unwrap_or("its log has the cause");
                 Reply::Refused(format!("the primary failed to switch branches: {cause}"))
             }

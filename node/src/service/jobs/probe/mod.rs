@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use sustain_failover::liveness::{Beginning, Judgement, Liveness, Reply};
+use sustain_failover::liveness::{Beginning, GuestHealth, Liveness, Reply};
 use sustain_failover::{Machine, Role};
 use sustain_gossip::BoxFuture;
 use sustain_proto::Term;
@@ -21,7 +21,7 @@ use crate::config::compose::STATUS_PORT;
 use crate::limits;
 use crate::service::command::{Command, ProbeFailure};
 use crate::service::commit::{Ports, Target};
-use crate::service::types::Symptom;
+use crate::service::types::ProblemKind;
 use crate::service::vm::{VmCommand, VmThread};
 
 /// A probe of the local VM that can be repeated.
@@ -216,7 +216,7 @@ impl Prober {
         vm: &VmThread,
         term: Option<Term>,
         outcome: &Result<(), ProbeFailure>,
-    ) -> Option<Judgement> {
+    ) -> Option<GuestHealth> {
         let now_ms = cx.now_ms();
         self.is_probing = false;
         self.due_ms = now_ms + millis(self.interval);
@@ -225,17 +225,18 @@ impl Prober {
             // The network may be at fault, so only the primary acts on a failure.
             match outcome {
                 Ok(()) => cx.problems.clear(&PROBLEMS),
-                Err(ProbeFailure { why, .. }) => {
-                    cx.show(Symptom::Unhealthy, format!("the service fails probes through this node: {why}"))
-                }
+                Err(ProbeFailure { why, .. }) => cx.show(
+                    ProblemKind::Unhealthy,
+                    format!("the service fails probes through this node: {why}"),
+                ),
             }
             return None;
         };
         let (_, health) = self.health.as_mut().filter(|(of, _)| of.run() == term.run())?;
         self.is_on_trial &= outcome.is_err();
         if let (true, Err(ProbeFailure { why, .. })) = (self.is_on_trial, outcome) {
-            cx.problems.clear(&[Symptom::Unhealthy]);
-            cx.show(Symptom::Probe, format!("the new probe has never passed: {why}"));
+            cx.problems.clear(&[ProblemKind::Unhealthy]);
+            cx.show(ProblemKind::Probe, format!("the new probe has never passed: {why}"));
             // Snapshots must not wait for it.
             vm.send(VmCommand::Healthy);
             return None;
@@ -246,27 +247,29 @@ impl Prober {
             Err(failure) if failure.is_answer => Reply::Wrong,
             Err(_) => Reply::Missing,
         };
-        let judgement = health.probed(now_ms, reply);
+        let guest_health = health.probed(now_ms, reply);
         if health.has_started() && !had_started {
             vm.send(VmCommand::Healthy);
-        } else if !had_started && judgement != Judgement::Dead {
+        } else if !had_started && guest_health != GuestHealth::Dead {
             self.due_ms = self.due_ms.min(now_ms + self.boot_interval_ms);
         }
         match outcome {
             Ok(()) => cx.problems.clear(&PROBLEMS),
-            Err(ProbeFailure { why, .. }) if matches!(judgement, Judgement::Alive | Judgement::Unready) => {
-                cx.problems.clear(&[Symptom::Unhealthy]);
+            Err(ProbeFailure { why, .. })
+                if matches!(guest_health, GuestHealth::Alive | GuestHealth::Unready) =>
+            {
+                cx.problems.clear(&[ProblemKind::Unhealthy]);
                 let what = format!("the service fails its probe ({why}), but shows signs of life");
-                cx.track(Symptom::Probe, Some(what));
+                cx.track(ProblemKind::Probe, Some(what));
             }
             Err(ProbeFailure { why, .. }) => {
-                cx.problems.clear(&[Symptom::Probe]);
-                cx.show(Symptom::Unhealthy, format!("the service is unhealthy: {why}"));
+                cx.problems.clear(&[ProblemKind::Probe]);
+                cx.show(ProblemKind::Unhealthy, format!("the service is unhealthy: {why}"));
             }
         }
-        Some(judgement)
+        Some(guest_health)
     }
 }
 
 /// The problems that a passed probe ends.
-const PROBLEMS: [Symptom; 2] = [Symptom::Probe, Symptom::Unhealthy];
+const PROBLEMS: [ProblemKind; 2] = [ProblemKind::Probe, ProblemKind::Unhealthy];

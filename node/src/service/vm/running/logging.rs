@@ -296,7 +296,7 @@ impl Running {
 
     /// Takes a checkpoint. If the change does not fit into one, the VM is no longer logged.
     fn checkpoint(&mut self) {
-        self.brake_for_checkpoint();
+        self.setting_for_checkpoint();
         let extent = self.next_extent();
         let begun = self.logging.created.elapsed();
         let mut locked = self.logging.recording.lock();
@@ -378,7 +378,7 @@ impl Running {
         let snapshot = Held { term: self.term, seq: self.next_seq() };
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(snapshot.seq.saturating_add(1));
-        self.brake_for_checkpoint();
+        self.setting_for_checkpoint();
         let extent = self.next_extent();
         let mut locked = self.logging.recording.lock();
         let Some(recorder) = &mut *locked else { return Ok(false) };

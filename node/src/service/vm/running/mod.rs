@@ -53,7 +53,7 @@ use crate::clock::{self, Monotonic, millis};
 use crate::limits;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::commit::{Failure, Signals, TrialHold};
-use crate::service::types::{Symptom, VmSettings};
+use crate::service::types::{ProblemKind, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
 const PACE_REPORT_MS: u64 = 250;
@@ -425,7 +425,7 @@ impl Running {
         let disk_written_bytes = may_idle.then(|| self.vm.disk_written_bytes()).flatten();
         let now_ms = self.clock.now_ms();
         let mut observation = self.settings.signals.take(disk_written_bytes);
-        observation.is_logged &= self.takes_checkpoints() && self.vm.brakes().is_some();
+        observation.is_logged &= self.takes_checkpoints() && self.vm.throttle_control().is_some();
         self.pacer.observe(now_ms, observation);
         now_ms
     }
@@ -615,14 +615,18 @@ impl Running {
                     self.rebase_if_due(reports);
                 }
                 if !is_busy(&*error) {
-                    reports
-                        .push(VmReport::Problem(Symptom::Snapshot, format!("cannot take a snapshot: {why}")));
+                    reports.push(VmReport::Problem(
+                        ProblemKind::Snapshot,
+                        format!("cannot take a snapshot: {why}"),
+                    ));
                     return Err(why);
                 }
                 // Reported once, not at every tick; the status shows the lag.
                 if self.skipped == 0 {
-                    reports
-                        .push(VmReport::Problem(Symptom::Snapshot, format!("snapshots are skipped: {why}")));
+                    reports.push(VmReport::Problem(
+                        ProblemKind::Snapshot,
+                        format!("snapshots are skipped: {why}"),
+                    ));
                 }
                 self.skipped += 1;
                 Err(why)
@@ -903,7 +907,7 @@ impl Running {
         self.generation.rebase_failed();
         let what = format!("cannot rebase: {}", error_chain(error));
         self.collecting.conclude(self.clock.now_ms(), Err(what.clone()));
-        reports.push(VmReport::Problem(Symptom::Rebase, what));
+        reports.push(VmReport::Problem(ProblemKind::Rebase, what));
     }
 
     fn newest_durable(&self) -> Option<SnapshotId> {

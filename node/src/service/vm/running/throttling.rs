@@ -81,7 +81,12 @@ impl Running {
         }
         let backlog = self.log().backlog()?;
         let awaits_saving = self.awaits_saving();
-        Some(Load { backlog, awaits_saving, has_copies: self.has_copies(), work: self.vm.brakes()?.look() })
+        Some(Load {
+            backlog,
+            awaits_saving,
+            has_copies: self.has_copies(),
+            work: self.vm.throttle_control()?.look(),
+        })
     }
 
     /// Whether further changes would not fit into memory before the snapshot that is being written is stored.
@@ -119,7 +124,7 @@ impl Running {
             && self.log().backlog().is_some()
     }
 
-    /// Limits the guest's writes if its checkpoints are cuts, and otherwise decides on its brake.
+    /// Limits the guest's writes if its checkpoints are cuts, and otherwise decides on its throttle setting.
     fn decide(&mut self, now_ms: u64, load: Option<Load>) -> Decision {
         let Some(write_load) = self.write_load() else {
             if !self.awaits_log_restart() {
@@ -127,12 +132,12 @@ impl Running {
             }
             return self.throttle.decide(now_ms, load);
         };
-        let (allowance, is_cut_due) = self.throttle.decide_writes(now_ms, write_load);
-        self.log().disk.allow(Some(allowance));
+        let (quota, is_cut_due) = self.throttle.decide_writes(now_ms, write_load);
+        self.log().disk.allow(Some(quota));
         if is_cut_due {
             self.log().request_checkpoint();
             if let Coverage::Loading { portion_bytes, .. } = &mut self.coverage {
-                *portion_bytes = allowance.data_bytes;
+                *portion_bytes = quota.data_bytes;
             }
         }
         Decision::default()
@@ -140,7 +145,7 @@ impl Running {
 
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
     fn sample_memory(&mut self, sampling: Sampling) -> Option<Sample> {
-        let sample = self.vm.brakes()?.sample(sampling == Sampling::Scan)?;
+        let sample = self.vm.throttle_control()?.sample(sampling == Sampling::Scan)?;
         let bytes = self
             .logging
             .recording
@@ -156,14 +161,15 @@ impl Running {
     }
 
     /// Keeps a throttled guest from running ahead while this thread takes a checkpoint.
-    pub(super) fn brake_for_checkpoint(&mut self) {
-        let brake = self.throttle.brake_for_checkpoint(self.clock.now_ms());
-        if let Some((brake, brakes)) = brake.zip(self.vm.brakes()) {
-            brakes.apply(brake);
+    pub(super) fn setting_for_checkpoint(&mut self) {
+        let setting = self.throttle.setting_for_checkpoint(self.clock.now_ms());
+        if let Some((setting, throttle_control)) = setting.zip(self.vm.throttle_control()) {
+            throttle_control.apply(setting);
         }
     }
 
-    /// Applies the brake that the backlog calls for. Returns whether the guest's changes make a checkpoint due.
+    /// Applies the throttle setting that the backlog calls for. Returns whether the guest's changes make a checkpoint
+    /// due.
     pub(in crate::service::vm) fn regulate(&mut self) -> bool {
         let now_ms = self.clock.now_ms();
         if self.log().wants_checkpoint() {
@@ -185,17 +191,21 @@ impl Running {
             }
         }
         let decision = self.decide(now_ms, load);
-        let held = self.vm.brakes().map(|brakes| brakes.take_held_time()).unwrap_or_default();
-        if let Some(brakes) = self.vm.brakes() {
-            brakes.apply(decision.brake);
+        let held = self
+            .vm
+            .throttle_control()
+            .map(|throttle_control| throttle_control.take_held_time())
+            .unwrap_or_default();
+        if let Some(throttle_control) = self.vm.throttle_control() {
+            throttle_control.apply(decision.setting);
             if load.is_some() && self.cpu.is_due(now_ms) {
-                self.cpu.measure(now_ms, brakes.cpu_times());
+                self.cpu.measure(now_ms, throttle_control.cpu_times());
             }
         }
         let mut meter = self.settings.signals.log.meter.lock();
         meter.demand = if load.is_some() { self.cpu.demand() } else { Demand::Light };
         meter.held += held;
-        meter.throttled_ms += self.throttle.take_braked_ms();
+        meter.throttled_ms += self.throttle.take_throttled_ms();
         meter.throttle = match self.boot_hold {
             BootHold::Until(_) => Some(ThrottleCause::Snapshots),
             BootHold::Unneeded | BootHold::Due => self.throttle.cause(now_ms),

@@ -1,11 +1,11 @@
-//! Feeds the service's meter, and assembles its vitals and the pulse that the standbys receive.
+//! Feeds the service's meter, and assembles its health and the health report that the standbys receive.
 
 use std::collections::BTreeMap;
 
 use sustain_failover::Role;
 use sustain_failover::pacing::{PaceCause, Stretch};
 use sustain_failover::throttle::ThrottleCause;
-use sustain_proto::wire::{Heartbeat, PowerState, Pulse, RunRecord};
+use sustain_proto::wire::{HealthReport, Heartbeat, PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, Term};
 
 use super::Driver;
@@ -13,21 +13,21 @@ use crate::clock::{self, millis};
 use crate::limits;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::status::{RestoreProof, SiteStatus, SnapshotPace, Standby};
-use crate::service::types::vitals::{Fitness, Primary, Replication, Sign, Vitals};
-use crate::service::types::{Flag, Life, PulseBits, Symptom, Symptoms};
+use crate::service::types::service_health::{Primary, Replication, ServiceHealth, Sign, StandbyHealth};
+use crate::service::types::{ConditionBits, Flag, Life, ProblemKind, Problems};
 
 impl Driver {
-    /// The symptoms that the jobs have raised, and the two for which the status has fields of their own.
-    fn symptoms(&self) -> Symptoms {
+    /// The problems that the jobs have raised, and the two for which the status has fields of their own.
+    fn problems(&self) -> Problems {
         let now_ms = self.cx.now_ms();
         let mut all = self.cx.problems.clone();
         if self.local.is_stalled {
             let what = "the guest is paused because its disk cannot be read or written";
-            all.set(Symptom::Stalled, what.to_owned(), now_ms);
+            all.set(ProblemKind::Stalled, what.to_owned(), now_ms);
         }
         // The status calls a snapshot late sooner, which a loaded host causes now and then.
         if self.is_snapshot_late() && self.local.overdue_ms(now_ms) > Some(millis(limits::DURABLE_LATE_MIN)) {
-            all.set(Symptom::Overdue, "snapshots are overdue".to_owned(), now_ms);
+            all.set(ProblemKind::Overdue, "snapshots are overdue".to_owned(), now_ms);
         }
         all
     }
@@ -39,7 +39,7 @@ impl Driver {
     }
 
     /// What this node reports to its peers.
-    pub(super) fn pulse(&self) -> Pulse {
+    pub(super) fn health_report(&self) -> HealthReport {
         let mark = self.machine.watermark();
         let surviving_seq = self.surviving_seq();
         let survives = |seq: Option<u64>| seq.is_some() && surviving_seq >= seq;
@@ -60,15 +60,15 @@ impl Driver {
         // The VM thread notices activity only at its next tick, and not while it is stuck or failing.
         let is_current = !self.vm.signals().has_activity()
             && !self.is_snapshot_late()
-            && !self.cx.problems.has(Symptom::Snapshot);
+            && !self.cx.problems.has(ProblemKind::Snapshot);
         let stretch = self.local.stretch.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
         let all = states.into_iter().chain(stretch.map(|stretch| (true, stretch.cause.into())));
         let all = all.chain(self.log.throttle().map(|cause| (true, cause.into())));
-        let flags: PulseBits = all.filter_map(|(is_so, flag)| is_so.then_some(flag)).collect();
-        let symptoms: PulseBits = self.symptoms().iter().map(|(symptom, _)| symptom).collect();
+        let flags: ConditionBits = all.filter_map(|(is_so, flag)| is_so.then_some(flag)).collect();
+        let problems: ConditionBits = self.problems().iter().map(|(problem_kind, _)| problem_kind).collect();
         let last = self.meter.last_snapshot;
-        Pulse {
-            conditions: flags.with(symptoms).0,
+        HealthReport {
+            conditions: flags.with(problems).0,
             pause_us: last.map(|last| last.0),
             snapshot_ms: last.map_or(0, |last| last.1),
             interval_ms: stretch.map_or(0, |stretch| stretch.interval_ms.try_into().unwrap_or(u32::MAX)),
@@ -85,17 +85,17 @@ impl Driver {
     pub(super) fn site(&self) -> Option<SiteStatus> {
         let term = self.machine.live_primary(self.cx.now_ms())?;
         // A primary of the previous release reports nothing.
-        let (pulse, _) = self.pulse_of(term).filter(|(_, leads)| *leads)?;
-        let status = self.cx.sites.status(term.node, PulseBits(pulse.conditions))?;
+        let (health_report, _) = self.health_report_of(term).filter(|(_, leads)| *leads)?;
+        let status = self.cx.sites.status(term.node, ConditionBits(health_report.conditions))?;
         Some(SiteStatus { surviving_seq: self.surviving_seq(), ..status })
     }
 
     /// How the live primary's pace differs from the configured one.
     fn stretch(&self) -> Option<Stretch> {
-        let pulse = self.current_pulse(self.machine.live_primary(self.cx.now_ms())?);
-        let is_cause = |cause: &PaceCause| PulseBits(pulse.conditions).has(Flag::from(*cause));
+        let health_report = self.current_health_report(self.machine.live_primary(self.cx.now_ms())?);
+        let is_cause = |cause: &PaceCause| ConditionBits(health_report.conditions).has(Flag::from(*cause));
         let cause = PaceCause::ALL.into_iter().find(is_cause)?;
-        Some(Stretch { cause, interval_ms: pulse.interval_ms.into() })
+        Some(Stretch { cause, interval_ms: health_report.interval_ms.into() })
     }
 
     /// Why the live primary slows its guest down, if it does.
@@ -103,10 +103,10 @@ impl Driver {
         self.primary_bits().throttle()
     }
 
-    /// The flags and symptoms of the live primary; none if there is no such node.
-    pub(super) fn primary_bits(&self) -> PulseBits {
+    /// The flags and problems of the live primary; none if there is no such node.
+    pub(super) fn primary_bits(&self) -> ConditionBits {
         let primary = self.machine.live_primary(self.cx.now_ms());
-        PulseBits(primary.map_or(0, |term| self.current_pulse(term).conditions))
+        ConditionBits(primary.map_or(0, |term| self.current_health_report(term).conditions))
     }
 
     pub(super) fn pace(&self) -> Option<SnapshotPace> {
@@ -118,26 +118,31 @@ impl Driver {
         })
     }
 
-    /// The pulse of the primary of `term`, and whether that node still claimed to lead in it.
-    fn pulse_of(&self, term: Term) -> Option<(Pulse, bool)> {
-        let (pulse, leads) = if term.node == self.cx.cluster.node_id() {
-            (self.pulse(), self.machine.state().leading_term())
+    /// The health report of the primary of `term`, and whether that node still claimed to lead in it.
+    fn health_report_of(&self, term: Term) -> Option<(HealthReport, bool)> {
+        let (health_report, leads) = if term.node == self.cx.cluster.node_id() {
+            (self.health_report(), self.machine.state().leading_term())
         } else {
             let view = self.machine.last_view(&term.node)?;
-            (view.readiness.pulse, view.primary)
+            (view.readiness.health_report, view.primary)
         };
-        Some((pulse, leads.is_some_and(|leads| leads.run() == term.run())))
+        Some((health_report, leads.is_some_and(|leads| leads.run() == term.run())))
     }
 
-    fn current_pulse(&self, term: Term) -> Pulse {
-        self.pulse_of(term).filter(|(_, leads)| *leads).map(|(pulse, _)| pulse).unwrap_or_default()
+    fn current_health_report(&self, term: Term) -> HealthReport {
+        self.health_report_of(term)
+            .filter(|(_, leads)| *leads)
+            .map(|(health_report, _)| health_report)
+            .unwrap_or_default()
     }
 
     /// Runs after every step of the state machine.
     pub(super) fn measure_step(&mut self) {
-        if let Some((pulse, leads)) = self.meter.established().and_then(|term| self.pulse_of(term)) {
+        if let Some((health_report, leads)) =
+            self.meter.established().and_then(|term| self.health_report_of(term))
+        {
             // A primary that dies during a handover has still failed. One that has stepped down stays excused.
-            if leads || PulseBits(pulse.conditions).has(Flag::HandingOver) {
+            if leads || ConditionBits(health_report.conditions).has(Flag::HandingOver) {
                 self.meter.set_handed_over(!leads);
             }
         }
@@ -155,17 +160,17 @@ impl Driver {
     }
 
     fn sign(&self, heartbeat: &Heartbeat) -> Sign {
-        let pulse = self.current_pulse(heartbeat.term);
+        let health_report = self.current_health_report(heartbeat.term);
         Sign {
             term: heartbeat.term,
             origin: heartbeat.origin,
             is_own: heartbeat.term.node == self.cx.cluster.node_id(),
-            conditions: PulseBits(pulse.conditions),
+            conditions: ConditionBits(health_report.conditions),
             running_seq: heartbeat.running_seq,
             durable_seq: heartbeat.durable.map(|(_, seq)| seq),
             level: heartbeat.level,
             is_off: self.power() == Some(PowerState::Stopped),
-            snapshot_ms: pulse.snapshot_ms,
+            snapshot_ms: health_report.snapshot_ms,
         }
     }
 
@@ -199,22 +204,22 @@ impl Driver {
     }
 
     /// Returns a standby's ID, its name and whether it could take over.
-    fn rate(&self, standby: Standby) -> (NodeId, String, Fitness) {
+    fn rate(&self, standby: Standby) -> (NodeId, String, StandbyHealth) {
         let is_own = standby.id == self.cx.cluster.node_id();
         // A peer that has never described itself is not known to be ready.
         let is_known = is_own || self.machine.last_view(&standby.id).is_some();
-        let fitness = match standby.obstacle {
-            None if standby.proof == Some(RestoreProof::Pending) => Fitness::Unproven,
-            None if is_known => Fitness::Ready,
-            None => Fitness::Unfit,
-            Some(_) if is_own || self.machine.reaches(&standby.id) => Fitness::Unfit,
-            Some(_) if self.hosting.was_drained(&standby.id) => Fitness::SwitchedOff,
-            Some(_) => Fitness::Unreachable,
+        let standby_health = match standby.obstacle {
+            None if standby.proof == Some(RestoreProof::Pending) => StandbyHealth::Unproven,
+            None if is_known => StandbyHealth::Ready,
+            None => StandbyHealth::Unfit,
+            Some(_) if is_own || self.machine.reaches(&standby.id) => StandbyHealth::Unfit,
+            Some(_) if self.hosting.was_drained(&standby.id) => StandbyHealth::SwitchedOff,
+            Some(_) => StandbyHealth::Unreachable,
         };
-        (standby.id, standby.node, fitness)
+        (standby.id, standby.node, standby_health)
     }
 
-    pub(super) fn vitals(&self) -> Vitals {
+    pub(super) fn service_health(&self) -> ServiceHealth {
         let now_ms = self.cx.now_ms();
         let names = &self.cx.names;
         let established = self.meter.established();
@@ -224,13 +229,13 @@ impl Driver {
             name: names.of(&term.node),
             is_established: established.is_some_and(|established| established.run() == term.run()),
             power: self.power().unwrap_or(PowerState::Running),
-            conditions: PulseBits(self.current_pulse(term).conditions),
+            conditions: ConditionBits(self.current_health_report(term).conditions),
             is_committed: notes.as_ref().is_some_and(|notes| notes.guarantee.has_log()),
             lacks_space: notes.as_ref().is_some_and(|notes| notes.lacks_space),
             life: notes.as_ref().map_or(Life::Booting, |notes| notes.life),
         });
         let is_served = primary.as_ref().is_some_and(|primary| primary.is_established);
-        Vitals {
+        ServiceHealth {
             service: self.cx.service.clone(),
             is_created: self.policy.is_created,
             tolerance: self.cx.tolerance,
@@ -243,14 +248,14 @@ impl Driver {
             stores: self.machine.storing_peers(),
             reachable_stores: self.machine.reachable_stores(),
             sick: self.machine.sick_peers(now_ms) + usize::from(self.host.disk_trouble().is_some()),
-            pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),
+            pause_us: primary.as_ref().and_then(|primary| self.current_health_report(primary.term).pause_us),
             primary,
             established,
             last_primary: established.map(|term| names.of(&term.node)),
             unserved_ms: self.meter.unserved_ms(now_ms),
             obstacle: self.machine.obstacle(),
             awaits_operator: self.machine.awaits_operator(),
-            local: self.symptoms(),
+            local: self.problems(),
             unapplied: Vec::new(),
             docker: self.policy.is_compose.then(|| self.containers.docker().clone()),
             is_nearly_full: self.containers.is_nearly_full,

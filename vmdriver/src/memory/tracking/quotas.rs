@@ -7,31 +7,31 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::PageRation;
+use sustain_proto::PageQuota;
 
-use self::ration::{CACHED_OFFSET, Ration, SLEPT_OFFSET, VARIABLE};
+use self::quota::{CACHED_OFFSET, Quota, SLEPT_OFFSET, VARIABLE};
 use crate::limits::CPUS_MAX;
 use crate::memory::page_set::PAGE_BYTES;
 use crate::sys::confinement::{Confinement, Right};
 use crate::sys::memory_file;
 
-#[path = "../../../preload/src/ration.rs"]
-mod ration;
+#[path = "../../../preload/src/quota.rs"]
+mod quota;
 
 /// The most that one reading of the time is believed, because it comes from QEMU and may be torn.
 const SLEPT_MAX: Duration = Duration::from_secs(1);
 
-/// A memory file with the current ration, and with the time that it has cost the guest.
+/// A memory file with the current quota, and with the time that it has cost the guest.
 #[derive(Debug, Clone)]
-pub(crate) struct Rations {
+pub(crate) struct Quotas {
     file: Arc<File>,
     number: u32,
     slept_us: u64,
 }
 
-impl Rations {
+impl Quotas {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { file: Arc::new(memory_file::create("sustain-rations")?), number: 0, slept_us: 0 })
+        Ok(Self { file: Arc::new(memory_file::create("sustain-quotas")?), number: 0, slept_us: 0 })
     }
 
     /// Passes the file to QEMU, and returns the environment variable that names it.
@@ -56,17 +56,17 @@ impl Rations {
         Ok(flags[..bytes].iter().any(|flag| *flag != 0))
     }
 
-    /// Grants a further ration, or lifts the limit.
-    pub(crate) fn grant(&mut self, ration: Option<PageRation>) {
+    /// Grants a further quota, or lifts the limit.
+    pub(crate) fn grant(&mut self, quota: Option<PageQuota>) {
         let pages_of = |bytes: u64| u32::try_from(bytes / PAGE_BYTES).unwrap_or(u32::MAX);
         self.number = self.number.wrapping_add(1);
-        let ration = ration.map_or_else(Ration::default, |ration| Ration {
+        let quota = quota.map_or_else(Quota::default, |quota| Quota {
             number: self.number,
-            pages: pages_of(ration.bytes),
-            burst_pages: pages_of(ration.burst_bytes),
-            is_attended: ration.is_attended,
+            pages: pages_of(quota.bytes),
+            burst_pages: pages_of(quota.burst_bytes),
+            is_attended: quota.is_attended,
         });
-        // After a failure the previous ration expires, and suspensions still slow the guest down.
-        let _ = self.file.write_all_at(&ration.to_bytes(), 0);
+        // After a failure the previous quota expires, and suspensions still slow the guest down.
+        let _ = self.file.write_all_at(&quota.to_bytes(), 0);
     }
 }

@@ -1,9 +1,10 @@
-//! Logic: the 32 bits in which a node tells its peers its [`Flag`]s and its [`Symptom`]s. The positions never change.
+//! Logic: the 32 bits in which a node tells its peers its [`Flag`]s and its [`ProblemKind`]s. The positions never
+//! change.
 
 use sustain_failover::pacing::PaceCause;
 use sustain_failover::throttle::ThrottleCause;
 
-use super::symptoms::Symptom;
+use super::problems::ProblemKind;
 
 /// A fact about a service on one node that is no fault by itself. The number is the position of its bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,7 +15,7 @@ pub(crate) enum Flag {
     HandingOver = 1,
     /// Part of the restored disk is still on other nodes, and no snapshot is taken until it has arrived.
     Loading = 8,
-    /// Only what the guest has synced is protected. A service with a log has no copies, whose symptom has this bit too.
+    /// Only what the guest has synced is protected. A service with a log has no copies, whose problem has this bit too.
     DiskOnly = 14,
     /// Snapshots are further apart than the interval, for one of the reasons of [`PaceCause`].
     Idle = 15,
@@ -61,43 +62,43 @@ impl From<PaceCause> for Flag {
     }
 }
 
-/// The value of `Pulse::conditions`.
+/// The value of `HealthReport::conditions`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct PulseBits(pub(crate) u32);
+pub(crate) struct ConditionBits(pub(crate) u32);
 
-impl From<Flag> for PulseBits {
+impl From<Flag> for ConditionBits {
     fn from(flag: Flag) -> Self {
         Self(1 << flag as u32)
     }
 }
 
-impl From<Symptom> for PulseBits {
-    /// Peers cannot tell symptoms apart that share their bits, and do not learn of those that have none.
-    fn from(symptom: Symptom) -> Self {
-        Self(match symptom {
-            Symptom::Power => 1 << 2,
+impl From<ProblemKind> for ConditionBits {
+    /// Peers cannot tell problems apart that share their bits, and do not learn of those that have none.
+    fn from(problem_kind: ProblemKind) -> Self {
+        Self(match problem_kind {
+            ProblemKind::Power => 1 << 2,
             // A node that does not know bit 3 learns from bit 6 that the service is down.
-            Symptom::LanLink => (1 << 3) | (1 << 6),
-            Symptom::Stalled => 1 << 4,
-            Symptom::Admission => 1 << 5,
-            Symptom::Unhealthy | Symptom::Panic => 1 << 6,
-            Symptom::Snapshot | Symptom::Overdue => 1 << 7,
-            Symptom::Merge => 1 << 9,
-            Symptom::Rebase => 1 << 10,
-            Symptom::Rival => 1 << 11,
-            Symptom::Duplicate => 1 << 12,
-            Symptom::Drill => 1 << 13,
-            Symptom::Copy => 1 << 14,
-            Symptom::Output => 1 << 23,
-            Symptom::Log => 1 << 24,
-            Symptom::Probe => 1 << 30,
+            ProblemKind::LanLink => (1 << 3) | (1 << 6),
+            ProblemKind::Stalled => 1 << 4,
+            ProblemKind::Admission => 1 << 5,
+            ProblemKind::Unhealthy | ProblemKind::Panic => 1 << 6,
+            ProblemKind::Snapshot | ProblemKind::Overdue => 1 << 7,
+            ProblemKind::Merge => 1 << 9,
+            ProblemKind::Rebase => 1 << 10,
+            ProblemKind::Rival => 1 << 11,
+            ProblemKind::Duplicate => 1 << 12,
+            ProblemKind::Drill => 1 << 13,
+            ProblemKind::Copy => 1 << 14,
+            ProblemKind::Output => 1 << 23,
+            ProblemKind::Log => 1 << 24,
+            ProblemKind::Probe => 1 << 30,
             _ => 0,
         })
     }
 }
 
-impl PulseBits {
-    /// Whether the bits report this flag or symptom.
+impl ConditionBits {
+    /// Whether the bits report this flag or problem.
     pub(crate) fn has(self, wanted: impl Into<Self>) -> bool {
         let Self(mask) = wanted.into();
         mask != 0 && self.0 & mask == mask
@@ -112,7 +113,7 @@ impl PulseBits {
     }
 }
 
-impl<T: Into<Self>> FromIterator<T> for PulseBits {
+impl<T: Into<Self>> FromIterator<T> for ConditionBits {
     fn from_iter<I: IntoIterator<Item = T>>(all: I) -> Self {
         all.into_iter().fold(Self::default(), Self::with)
     }
@@ -124,13 +125,13 @@ mod tests {
 
     #[test]
     fn the_conditions_of_version_6_are_frozen() {
-        let bits: [PulseBits; 7] = [
+        let bits: [ConditionBits; 7] = [
             Flag::VotersCounted.into(),
             Flag::SpareVoter.into(),
             Flag::SecondSpareVoter.into(),
             Flag::ThrottledByReplication.into(),
             Flag::ThrottledBySnapshots.into(),
-            Symptom::Probe.into(),
+            ProblemKind::Probe.into(),
             Flag::SpareCpu.into(),
         ];
         crate::frozen::assert_bytes("condition-6", &bits.map(|it| it.0.to_le_bytes().to_vec()));
@@ -138,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_conditions_of_version_7_are_frozen() {
-        let bits: [PulseBits; 2] = [Flag::DiskOnly.into(), Symptom::LanLink.into()];
+        let bits: [ConditionBits; 2] = [Flag::DiskOnly.into(), ProblemKind::LanLink.into()];
         crate::frozen::assert_bytes("condition-7", &bits.map(|it| it.0.to_le_bytes().to_vec()));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sustain_proto::{Brake, CpuTimes, Work};
+use sustain_proto::{CpuTimes, ThrottleSetting, Work};
 
 /// Some of the pages of memory that a guest has written since the last snapshot. They may be torn.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub struct MemorySample {
 }
 
 /// Measures and limits the rate at which a guest changes its state.
-pub trait Brakes {
+pub trait ThrottleControl {
     /// Looks at the guest without pausing it, and admits further reads. Reads are not limited any more if the next look
     /// takes a second.
     fn look(&mut self) -> Work;
@@ -31,6 +31,6 @@ pub trait Brakes {
     /// Returns the time for which the guest was paused, suspended or paced since the last call.
     fn take_held_time(&mut self) -> Duration;
 
-    /// Applies a brake. Any other operation on the VM may end a suspension, until this is called again.
-    fn apply(&mut self, brake: Brake);
+    /// Applies a throttle setting. Any other operation on the VM may end a suspension, until this is called again.
+    fn apply(&mut self, setting: ThrottleSetting);
 }

@@ -8,7 +8,7 @@ use crate::service::status::Problem;
 
 /// The kinds of problem, in rising order of importance. The status shows the most important one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Symptom {
+pub(crate) enum ProblemKind {
     /// The newest snapshot is long overdue.
     Overdue,
     /// The guest is paused because its disk cannot be read or written.
@@ -73,7 +73,7 @@ pub(crate) enum Symptom {
     Conflict,
 }
 
-impl Symptom {
+impl ProblemKind {
     /// The problems that an event from the VM thread ends.
     pub(crate) fn ended_by(event: &Input) -> &'static [Self] {
         match event {
@@ -90,30 +90,30 @@ impl Symptom {
 
 /// The description and start time of each current problem.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Symptoms(BTreeMap<Symptom, (String, u64)>);
+pub(crate) struct Problems(BTreeMap<ProblemKind, (String, u64)>);
 
-impl Symptoms {
+impl Problems {
     /// Adds a problem, or updates its description and keeps its start time.
-    pub(crate) fn set(&mut self, kind: Symptom, what: String, now_ms: u64) {
+    pub(crate) fn set(&mut self, kind: ProblemKind, what: String, now_ms: u64) {
         let since_ms = self.0.get(&kind).map_or(now_ms, |(_, since_ms)| *since_ms);
         self.0.insert(kind, (what, since_ms));
     }
 
-    pub(crate) fn has(&self, kind: Symptom) -> bool {
+    pub(crate) fn has(&self, kind: ProblemKind) -> bool {
         self.0.contains_key(&kind)
     }
 
-    /// The symptoms and their descriptions, the most important first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Symptom, &str)> {
-        self.0.iter().rev().map(|(symptom, (what, _))| (*symptom, what.as_str()))
+    /// The problems and their descriptions, the most important first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ProblemKind, &str)> {
+        self.0.iter().rev().map(|(problem_kind, (what, _))| (*problem_kind, what.as_str()))
     }
 
     /// The description of the first of these that is present.
-    pub(crate) fn first_of(&self, kinds: &[Symptom]) -> Option<&str> {
+    pub(crate) fn first_of(&self, kinds: &[ProblemKind]) -> Option<&str> {
         kinds.iter().find_map(|kind| self.0.get(kind)).map(|(what, _)| what.as_str())
     }
 
-    pub(crate) fn clear(&mut self, kinds: &[Symptom]) {
+    pub(crate) fn clear(&mut self, kinds: &[ProblemKind]) {
         self.0.retain(|kind, _| !kinds.contains(kind));
     }
 
@@ -130,15 +130,15 @@ mod tests {
 
     #[test]
     fn the_most_important_problem_is_shown_until_it_is_cleared() {
-        let mut problems = Symptoms::default();
-        problems.set(Symptom::Start, "the start failed".to_owned(), 100);
-        problems.set(Symptom::NoPrimary, "no primary".to_owned(), 200);
-        problems.set(Symptom::Start, "the start failed again".to_owned(), 300);
+        let mut problems = Problems::default();
+        problems.set(ProblemKind::Start, "the start failed".to_owned(), 100);
+        problems.set(ProblemKind::NoPrimary, "no primary".to_owned(), 200);
+        problems.set(ProblemKind::Start, "the start failed again".to_owned(), 300);
         let shown = problems.worst(1_100).unwrap();
         assert_eq!((shown.what.as_str(), shown.age_ms), ("the start failed again", 1_000));
-        problems.clear(&[Symptom::Start, Symptom::Snapshot]);
+        problems.clear(&[ProblemKind::Start, ProblemKind::Snapshot]);
         assert_eq!(problems.worst(1_100).unwrap().what, "no primary");
-        problems.clear(&[Symptom::NoPrimary]);
+        problems.clear(&[ProblemKind::NoPrimary]);
         assert_eq!(problems.worst(1_100), None);
     }
 }

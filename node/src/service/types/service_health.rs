@@ -9,7 +9,7 @@ use sustain_proto::wire::{PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use super::application::Docker;
-use super::{Flag, Life, PulseBits, Symptoms};
+use super::{ConditionBits, Flag, Life, Problems};
 use crate::service::status::{Conflict, SiteStatus};
 
 /// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.
@@ -29,7 +29,7 @@ const FAILOVER_BUCKETS: [f64; 11] = [0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 6
 
 /// Whether a standby could take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fitness {
+pub(crate) enum StandbyHealth {
     Ready,
     /// Nothing is known against it, but it has not loaded the service yet.
     Unproven,
@@ -48,7 +48,7 @@ pub(crate) struct Primary {
     pub(crate) is_established: bool,
     pub(crate) power: PowerState,
     /// As it last reported them; empty if it runs an older version.
-    pub(crate) conditions: PulseBits,
+    pub(crate) conditions: ConditionBits,
     /// Whether it leads a log of which a majority has the first restore point.
     pub(crate) is_committed: bool,
     pub(crate) life: Life,
@@ -84,7 +84,7 @@ pub(crate) struct Replication {
 
 /// A service as one node sees it at one instant.
 #[derive(Debug, Clone)]
-pub(crate) struct Vitals {
+pub(crate) struct ServiceHealth {
     pub(crate) service: ServiceName,
     /// Whether it was created by command, and not defined in the configuration file.
     pub(crate) is_created: bool,
@@ -112,8 +112,8 @@ pub(crate) struct Vitals {
     pub(crate) obstacle: Option<Obstacle>,
     /// Whether only an operator's command can give the service a primary.
     pub(crate) awaits_operator: bool,
-    /// The symptoms on this node. Their descriptions must not be shown without authentication.
-    pub(crate) local: Symptoms,
+    /// The problems on this node. Their descriptions must not be shown without authentication.
+    pub(crate) local: Problems,
     /// The settings that this node cannot apply. These descriptions must not be shown either.
     pub(crate) unapplied: Vec<String>,
     /// None unless the service is a Compose application.
@@ -127,7 +127,7 @@ pub(crate) struct Vitals {
     /// The guest's pause for the newest snapshot.
     pub(crate) pause_us: Option<u32>,
     /// The standbys, sorted by name.
-    pub(crate) standbys: Vec<(NodeId, String, Fitness)>,
+    pub(crate) standbys: Vec<(NodeId, String, StandbyHealth)>,
     /// How many nodes can be lost at once before the others lack the memory for all services.
     pub(crate) losses_max: u32,
     pub(crate) conflicts: Vec<Conflict>,
@@ -163,7 +163,7 @@ pub(crate) struct Sign {
     pub(crate) term: Term,
     pub(crate) origin: Option<TermOrigin>,
     pub(crate) is_own: bool,
-    pub(crate) conditions: PulseBits,
+    pub(crate) conditions: ConditionBits,
     pub(crate) running_seq: u64,
     pub(crate) durable_seq: Option<u64>,
     pub(crate) level: u32,
@@ -338,7 +338,7 @@ mod tests {
 
     /// A heartbeat of a primary that takes 100 ms for a snapshot.
     fn sign(node: u8, running_seq: u64, durable_seq: Option<u64>) -> Sign {
-        let conditions = PulseBits::default();
+        let conditions = ConditionBits::default();
         let term = term(node);
         Sign {
             term,
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn idle_time_is_lag_only_while_a_snapshot_is_not_durable() {
-        let (mut meter, conditions) = (Meter::default(), PulseBits::default().with(Flag::Idle));
+        let (mut meter, conditions) = (Meter::default(), ConditionBits::default().with(Flag::Idle));
         meter.observe(50_000, Sign { conditions, ..sign(1, 5, Some(5)) });
         assert_eq!(meter.replication(50_100).lag_ms, Some(0));
         meter.observe(50_200, Sign { conditions, ..sign(1, 6, Some(5)) });
