@@ -1,4 +1,4 @@
-//! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until its next request.
+//! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until its next change.
 
 mod bad_blocks;
 pub(crate) mod frame;
@@ -22,6 +22,7 @@ use self::frame::UNREADABLE;
 use self::packs::Packs;
 use self::segments::Segments;
 use self::table::TABLE_BYTES;
+use self::v1::Frames;
 use crate::chain::Chain;
 use crate::entry::{Entry, Position};
 use crate::limits::{FILE_SLACK_BYTES, SEGMENT_BYTES};
@@ -31,14 +32,22 @@ use crate::protocol::replica::{Approach, Record, Replica, UnsavedTail};
 /// How the file relates to the replica in memory.
 #[derive(Debug)]
 enum Storage {
-    /// The file is absent, may differ or has the earlier layout, so it must be written anew.
+    /// The file is absent or may differ, so it must be written anew.
     Unwritten,
     /// An operation on a file of segments has failed, so that file must be read again. Its frames must reach the
     /// address up to which this process has used them.
     Unread {
         end: u64,
     },
+    Frames(Frames),
     Segments(Box<Segments>),
+}
+
+/// A synced copy of the file, and the replica that refers to it.
+struct Rewritten {
+    temporary: PathBuf,
+    segments: Segments,
+    replica: Replica,
 }
 
 /// One service's replica on this node.
@@ -53,6 +62,8 @@ pub struct LogFile {
     next_incarnation: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) slack_bytes: u64,
+    /// False once a smaller file could not be written.
+    may_shrink: bool,
     reset: Option<&'static str>,
 }
 
@@ -92,6 +103,7 @@ impl LogFile {
             next_incarnation: incarnation,
             segment_bytes: SEGMENT_BYTES,
             slack_bytes: FILE_SLACK_BYTES,
+            may_shrink: true,
             reset: None,
         };
         log.read(0)?;
@@ -108,7 +120,7 @@ impl LogFile {
             opened => opened?,
         };
         if !is_segmented(&*file)? {
-            return Ok(v1::read(&*file, replica, self.place)?.map(|()| Storage::Unwritten));
+            return Ok(Frames::read(file, replica, self.place)?.map(Storage::Frames));
         }
         Ok(match Segments::read(file, self.packs(), replica, self.place, end)? {
             // An append would fail at such a block.
@@ -149,6 +161,7 @@ impl LogFile {
     fn settle(&mut self) -> io::Result<()> {
         let settled = match &mut self.storage {
             Storage::Unwritten | Storage::Unread { .. } => return Ok(()),
+            Storage::Frames(frames) => frames.settle(),
             Storage::Segments(segments) => segments.settle(),
         };
         settled.and_then(|()| self.disk.sync_folder(self.folder())).inspect_err(|_| self.distrust())?;
@@ -171,14 +184,14 @@ impl LogFile {
     pub fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
         match &self.storage {
             Storage::Segments(segments) => segments.complete_pack(id),
-            Storage::Unwritten | Storage::Unread { .. } => None,
+            Storage::Unwritten | Storage::Unread { .. } | Storage::Frames(_) => None,
         }
     }
 
     /// Records that an operation on the file has failed.
     fn distrust(&mut self) {
         self.storage = match &self.storage {
-            Storage::Unwritten => Storage::Unwritten,
+            Storage::Unwritten | Storage::Frames(_) => Storage::Unwritten,
             Storage::Unread { end } => Storage::Unread { end: *end },
             Storage::Segments(segments) => Storage::Unread { end: segments.end() },
         };
@@ -268,20 +281,27 @@ impl LogFile {
         let is_usable = match &self.storage {
             Storage::Unwritten | Storage::Unread { .. } => false,
             _ if record.is_none() => true,
-            Storage::Segments(segments) => {
-                !segments.is_cluttered(&self.replica) && !self.wastes_space(segments)
-            }
+            Storage::Frames(_) => false,
+            Storage::Segments(segments) => !segments.is_cluttered(&self.replica),
         };
         if !is_usable {
             self.storage = Storage::Unwritten;
-            self.rewrite()?;
+            let copy = self.write_copy()?;
+            self.adopt(copy)?;
+        } else if record.is_some() && self.may_shrink && self.wastes_space() {
+            match self.write_copy() {
+                Ok(copy) => self.adopt(copy)?,
+                // The present file is intact, and takes frames without growing.
+                Err(_) => self.may_shrink = false,
+            }
         }
         record.map_or(Ok(()), |record| self.append(record).inspect_err(|_| self.distrust()))
     }
 
     /// Whether a nearly full disk needs the slots that a nearly empty file keeps for the next burst, and has room for a
     /// new file.
-    fn wastes_space(&self, segments: &Segments) -> bool {
+    fn wastes_space(&self) -> bool {
+        let Storage::Segments(segments) = &self.storage else { return false };
         let file_bytes = segments.file_bytes();
         let needed_bytes = self.replica.chain.as_ref().map_or(0, Chain::bytes) as u64 + self.slack_bytes;
         file_bytes > 4 * needed_bytes
@@ -293,7 +313,9 @@ impl LogFile {
 
     fn append(&mut self, record: Record) -> io::Result<()> {
         match &mut self.storage {
-            Storage::Unwritten | Storage::Unread { .. } => Err(io::Error::other("its file is not open")),
+            Storage::Unwritten | Storage::Unread { .. } | Storage::Frames(_) => {
+                Err(io::Error::other("its file is not open"))
+            }
             Storage::Segments(segments) => segments.append(record, &mut self.replica),
         }
     }
@@ -316,19 +338,22 @@ impl LogFile {
         self.disk.remove(&temporary)
     }
 
-    /// Replaces the file with one that has only the replica's present contents.
-    fn rewrite(&mut self) -> io::Result<()> {
+    /// Writes a temporary file that has only the replica's present contents.
+    fn write_copy(&self) -> io::Result<Rewritten> {
         let temporary = self.free_temporary()?;
-        let write = || {
-            let file = self.disk.create(&temporary)?;
-            let (segments, replica) =
-                Segments::create(file, self.packs(), &self.replica, self.place, self.segment_bytes)?;
-            self.disk.rename(&temporary, &self.path)?;
-            self.disk.sync_folder(self.folder())?;
-            Ok((Storage::Segments(Box::new(segments)), replica))
-        };
-        (self.storage, self.replica) =
-            write().inspect_err(|_: &io::Error| drop(self.disk.remove(&temporary)))?;
+        let file = self.disk.create(&temporary)?;
+        let written = Segments::create(file, self.packs(), &self.replica, self.place, self.segment_bytes);
+        let (segments, replica) = written.inspect_err(|_| drop(self.disk.remove(&temporary)))?;
+        Ok(Rewritten { temporary, segments, replica })
+    }
+
+    /// Replaces the file with its copy.
+    fn adopt(&mut self, Rewritten { temporary, segments, replica }: Rewritten) -> io::Result<()> {
+        self.storage = Storage::Unwritten;
+        self.disk.rename(&temporary, &self.path).inspect_err(|_| drop(self.disk.remove(&temporary)))?;
+        self.disk.sync_folder(self.folder())?;
+        self.storage = Storage::Segments(Box::new(segments));
+        self.replica = replica;
         self.remove_unused_packs();
         Ok(())
     }

@@ -70,19 +70,38 @@ pub(crate) fn load(replica: &mut Replica, place: u64, bytes: &[u8]) -> Result<Ra
     Ok(last)
 }
 
-/// Applies a file to an empty replica. The inner error says why the replica cannot keep its incarnation.
-pub(super) fn read(
-    file: &dyn DiskFile,
-    replica: &mut Replica,
-    place: u64,
-) -> io::Result<Result<(), &'static str>> {
-    let mut bytes = vec![0; file.bytes()?.min(FILE_BYTES_MAX) as usize];
-    if let Some(first_bad) = read_around(file, 0, &mut bytes)? {
-        // What precedes a bad block looks like a whole file, but must not get its incarnation.
-        let incarnation = replica.incarnation;
-        let _ = load(replica, place, &bytes[..first_bad]);
-        replica.incarnation = incarnation;
-        return Err(bad_block());
+/// An open file, which is replaced before the replica changes.
+#[derive(Debug)]
+pub(super) struct Frames {
+    file: Box<dyn DiskFile>,
+    /// The last frame, and its offset.
+    last: Vec<u8>,
+    offset: u64,
+}
+
+impl Frames {
+    /// Applies a file to an empty replica. The inner error says why the replica cannot keep its incarnation.
+    pub(super) fn read(
+        file: Box<dyn DiskFile>,
+        replica: &mut Replica,
+        place: u64,
+    ) -> io::Result<Result<Self, &'static str>> {
+        let mut bytes = vec![0; file.bytes()?.min(FILE_BYTES_MAX) as usize];
+        if let Some(first_bad) = read_around(&*file, 0, &mut bytes)? {
+            // What precedes a bad block looks like a whole file, but must not get its incarnation.
+            let incarnation = replica.incarnation;
+            let _ = load(replica, place, &bytes[..first_bad]);
+            replica.incarnation = incarnation;
+            return Err(bad_block());
+        }
+        let last = load(replica, place, &bytes);
+        Ok(last.map(|last| Self { file, offset: last.start as u64, last: bytes[last].to_vec() }))
     }
-    Ok(load(replica, place, &bytes).map(drop))
+
+    /// Makes what was read durable. A killed process may not have synced the last frame. After a failed sync, only
+    /// writing the frame again brings it from the cache to the disk.
+    pub(super) fn settle(&self) -> io::Result<()> {
+        self.file.write_at(self.offset, &self.last)?;
+        self.file.sync()
+    }
 }

@@ -1,15 +1,10 @@
 //! The frozen encodings of the log's file and messages.
 
-use std::path::Path;
-use std::sync::Arc;
-
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Term, TermOrigin};
-use sustain_store::disk::Disk;
 
-use super::{PATH, empty_disk, frozen, node, snapshot, summary};
+use super::{frozen, node, snapshot, summary};
 use crate::entry::{Entry, Header, Point, Position, Voter};
-use crate::file::LogFile;
 use crate::file::v1::load;
 use crate::protocol::messages::{Reply, Request, Standing, decode, encode};
 use crate::protocol::replica::Replica;
@@ -50,17 +45,9 @@ fn requests() -> [Request; 4] {
 }
 
 #[test]
-fn the_file_is_frozen() {
-    let (disk, path, place) = (empty_disk(), Path::new(PATH), 5);
-    let mut log = LogFile::open(Arc::new(disk.clone()), path, place, 7).unwrap();
-    for request in requests() {
-        log.handle(&request, &[summary(snapshot(41))]);
-    }
-    let file = disk.open(path, false).unwrap();
-    let mut written = vec![0; file.bytes().unwrap() as usize];
-    file.read_at(0, &mut written).unwrap();
-
-    let (bytes, mut replica) = (frozen::assert_bytes("log-file", &[written]).remove(0), Replica::new(0));
+fn the_frozen_file_of_log_format_1_is_read() {
+    let place = 5;
+    let (bytes, mut replica) = (frozen::samples("log-file", &[Vec::new()]).remove(0), Replica::new(0));
     assert_eq!(load(&mut replica, place, &bytes).unwrap().end, bytes.len());
     assert_eq!((replica.incarnation, replica.promised), (7, Some(term(4))));
     let chain = replica.chain.unwrap();
@@ -115,18 +102,9 @@ fn a_bookmark_is_frozen() {
 }
 
 #[test]
-fn the_file_of_a_witness_is_frozen() {
-    let disk = empty_disk();
-    let path = Path::new(PATH);
+fn the_frozen_file_of_a_witness_is_read() {
     let place = 5;
-    let mut log = LogFile::open(Arc::new(disk.clone()), path, place, 7).unwrap();
-    log.handle(&probe_of_witness(), &[]);
-    log.handle(&Request::Append { term: term(3), committed: 200, entries: entries() }, &[]);
-    let file = disk.open(path, false).unwrap();
-    let mut written = vec![0; file.bytes().unwrap() as usize];
-    file.read_at(0, &mut written).unwrap();
-
-    let bytes = frozen::assert_bytes("witness-log-file", &[written]).remove(0);
+    let bytes = frozen::samples("witness-log-file", &[Vec::new()]).remove(0);
     let mut replica = Replica::new(0);
     assert_eq!(load(&mut replica, place, &bytes).unwrap().end, bytes.len());
     let chain = replica.chain.unwrap();

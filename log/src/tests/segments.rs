@@ -110,6 +110,31 @@ fn a_file_gives_its_spare_slots_to_a_disk_that_is_nearly_full() {
 }
 
 #[test]
+fn a_file_that_cannot_shrink_stays_in_use() {
+    let mut pair = Pair::new();
+    pair.append(0, 0, None);
+    (0..12).for_each(|_| pair.append(1, 10_000, None));
+    pair.append(1, 10, Some(0));
+    pair.append(1, 10, None);
+    pair.disk.report_free(100_000);
+    // The first calls remove and create the temporary file.
+    pair.disk.arm(3, Fault::Fail(28), 0);
+    pair.leader.append(vec![1; 10], None);
+    let reply = pair.log.handle(&pair.leader.request_for(node(0)).unwrap(), &pair.held);
+    assert!(pair.disk.struck() && !matches!(reply, Reply::Failed(_)), "{reply:?}");
+    assert!(entries(&open(&pair.disk, 8)).ends_with(&entries(&pair.log)));
+}
+
+#[test]
+fn a_file_of_the_earlier_layout_is_served_from_a_full_disk() {
+    let disk = written(&requests()[..4]);
+    let mut log = open(&disk, 8);
+    disk.arm(1, Fault::Full, 0);
+    let reply = log.handle(&Request::Promise { term: log.replica.promised.unwrap() }, &[]);
+    assert!(matches!(&reply, Reply::Standing(standing) if standing.incarnation == INCARNATION), "{reply:?}");
+}
+
+#[test]
 fn damage_before_the_last_frame_changes_the_incarnation_unless_the_other_table_has_those_bytes() {
     let disk = empty_disk();
     assert_eq!(handle(&mut open(&disk, INCARNATION), &requests()[..4]), 4);
@@ -183,7 +208,7 @@ fn a_read_error_is_not_taken_for_damage() {
 }
 
 #[test]
-fn a_file_keeps_its_earlier_layout_until_its_next_request() {
+fn a_file_keeps_its_earlier_layout_until_its_next_change() {
     let disk = written(&requests()[..4]);
     let before = entries(&open(&disk, 8));
     assert!(contents(&disk).starts_with(b"sustlog1"));
