@@ -52,6 +52,7 @@ use crate::state::packs::remote::RemoteChunks;
 use crate::sys::disk::Disk;
 use crate::sys::parallel::Pace;
 use crate::sys::progress::{NoProgress, Progress};
+use crate::sys::reserve::with_reserve;
 use crate::verify::scrub_log::{self, Scrubbed};
 use crate::verify::{VerifyError, VerifyOptions, VerifyReport};
 use crate::write::error::PushError;
@@ -914,7 +915,8 @@ impl Store {
     /// If a process of such a release has the store open, or the disk is full or fails. The store then has either
     /// format.
     pub fn upgrade(&self) -> Result<(), Fault> {
-        self.parts.catalog.begin_commit()?.upgrade()
+        let catalog = &self.parts.catalog;
+        with_reserve(catalog.disk.as_ref(), &catalog.layout, || catalog.begin_commit()?.upgrade())
     }
 
     /// The capabilities that this node's cluster has enabled. The call does not use the disk.

@@ -451,3 +451,22 @@ fn another_process_follows_an_upgrade_and_one_of_an_older_release_prevents_it() 
     push(&other, "web", &state);
     assert_eq!((other.format(), format_of(&one, "web@latest")), (StoreFormat::V2, StoreFormat::V2));
 }
+
+/// A node upgrades its store before it starts, and only a running node can free space.
+#[test]
+fn a_store_on_a_full_disk_is_upgraded_with_its_reserve() {
+    const ENOSPC: i32 = 28;
+    let is_struck = |nth: &u64| {
+        let disk = Simulated::default();
+        let store = open_as(&disk, StoreFormat::V1).unwrap();
+        let before = fill(&store, 1);
+        disk.arm(*nth, Fault::Fail(ENOSPC), *nth);
+        store.upgrade().unwrap_or_else(|error| panic!("call {nth}: {error}"));
+        let is_struck = disk.struck();
+        disk.disarm();
+        assert_eq!(store.format(), StoreFormat::V2);
+        before.check(&store, &format!("call {nth}"));
+        is_struck
+    };
+    assert!((1..).take_while(is_struck).count() > 5);
+}
