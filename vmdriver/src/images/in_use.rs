@@ -7,6 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use procfs::{FromBufRead, Locks};
 use rustix::fs::{major, minor};
 
 use super::error::ImportError;
@@ -20,9 +21,12 @@ const WRITER_BYTE: u64 = 101;
 /// If one has. An image whose locks cannot be determined passes.
 pub fn check_not_in_use(file: &File, name: &Path) -> Result<(), ImportError> {
     let Ok(metadata) = file.metadata() else { return Ok(()) };
-    let Ok(locks) = procfs::locks() else { return Ok(()) };
+    let Ok(table) = std::fs::read_to_string("/proc/locks") else { return Ok(()) };
+    // The library refuses a whole table for one line that it cannot parse.
+    let locks =
+        table.lines().filter_map(|line| Locks::from_buf_read(line.as_bytes()).ok()).flat_map(|locks| locks.0);
     let file_id = (major(metadata.dev()), minor(metadata.dev()), metadata.ino());
-    let mut own = locks.iter().filter(|lock| (lock.devmaj, lock.devmin, lock.inode) == file_id);
+    let mut own = locks.filter(|lock| (lock.devmaj, lock.devmin, lock.inode) == file_id);
     // A lock without an end is not QEMU's.
     if own.any(|lock| lock.offset_last.is_some_and(|last| (lock.offset_first..=last).contains(&WRITER_BYTE)))
     {
