@@ -36,9 +36,10 @@ fn a_client_that_connects_before_the_resume_is_served_afterwards() {
     spec.forwards[0].host = address;
     let prepared =
         QemuDriver::new().prepare(&spec, &dir.path().join("second"), RestoreMode::AsSaved).unwrap();
+    // QEMU starts while the memory is filled.
+    regions.restore(prepared.target()).unwrap();
     let mut early = connect(address);
     early.write_all(b"GET /peek HTTP/1.1\r\nHost: guest\r\nConnection: close\r\n\r\n").unwrap();
-    regions.restore(prepared.target()).unwrap();
     early.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     assert!(early.read(&mut [0; 1]).is_err(), "the guest cannot respond before it resumes");
     let mut vm = prepared.resume().unwrap();
