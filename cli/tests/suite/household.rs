@@ -18,7 +18,18 @@ use crate::support::guest_options;
 pub(crate) fn set_available(cluster: &Cluster, mib: u64) {
     let path = cluster.directory().join("meminfo");
     let mut file = File::options().create(true).write(true).truncate(false).open(path).unwrap();
-    file.write_all(format!("MemTotal: 8000000 kB\nMemAvailable: {:9} kB\n", mib << 10).as_bytes()).unwrap();
+    let mut table = String::new();
+    for line in std::fs::read_to_string("/proc/meminfo").unwrap().lines() {
+        let (name, _) = line.split_once(':').unwrap();
+        let kib = match name {
+            "MemTotal" => 8_000_000,
+            "MemAvailable" => mib << 10,
+            _ => 0,
+        };
+        // The file is overwritten in place, so its length must stay the same.
+        table.push_str(&format!("{name}: {kib:9} kB\n"));
+    }
+    file.write_all(table.as_bytes()).unwrap();
 }
 
 pub(crate) fn start_with_limited_standbys(cluster: &mut Cluster, mib: u64) {
