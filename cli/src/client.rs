@@ -42,35 +42,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const INSTALLED_DIRECTORY: &str = "/var/lib/sustain";
 
 type RequestBody = BoxBody<Bytes, Infallible>;
-type Response = Result<Bytes, CallError>;
+type Response = Result<Bytes, Failure>;
 type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
-
-/// Why a call has no result.
-#[derive(Debug)]
-pub(crate) enum CallError {
-    /// The daemon is of a release that lacks the route.
-    UnknownRoute,
-    /// The daemon is unreachable, or has reported a failure.
-    Failed(Failure),
-}
-
-impl From<Failure> for CallError {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
-}
-
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
-        match error {
-            CallError::UnknownRoute => {
-                Self::new(exit::FAILURE, "the daemon runs an older version, which lacks this command")
-                    .with_hint("restart the node with this version")
-            }
-            CallError::Failed(failure) => failure,
-        }
-    }
-}
 
 /// A client of one daemon.
 #[derive(Debug, Clone)]
@@ -91,17 +64,17 @@ impl Client {
 
     /// Sends a query and waits for the response.
     pub(crate) fn get<R: DeserializeOwned>(&self, route: Get<(), R>) -> Result<R, Failure> {
-        Ok(self.try_get(route, Some(RESPONSE_TIMEOUT))?)
+        self.get_within(route, Some(RESPONSE_TIMEOUT))
     }
 
-    /// Sends a query that an older daemon may lack, or that needs another timeout. A query that waits for other nodes
-    /// needs none, because the daemon bounds its time.
-    pub(crate) fn try_get<R: DeserializeOwned>(
+    /// Sends a query with another timeout. A query that waits for other nodes needs none, because the daemon bounds
+    /// its time.
+    pub(crate) fn get_within<R: DeserializeOwned>(
         &self,
         route: Get<(), R>,
         timeout: Option<Duration>,
-    ) -> Result<R, CallError> {
-        Ok(decode(&self.call(&route.endpoint, empty(), timeout)?)?)
+    ) -> Result<R, Failure> {
+        decode(&self.call(&route.endpoint, empty(), timeout)?)
     }
 
     /// Sends a query from inside a runtime, without a timeout.
@@ -228,7 +201,7 @@ impl Client {
             if !status.is_success() {
                 return Err(refusal(status, &self.collect(body).await?));
             }
-            let Some(on_part) = on_part else { return Ok(self.collect(body).await?) };
+            let Some(on_part) = on_part else { return self.collect(body).await };
             while let Some(frame) = body.frame().await {
                 if let Some(part) = frame.map_err(lost)?.data_ref() {
                     on_part(part)?;
@@ -293,14 +266,15 @@ fn invalid_response(error: serde_json::Error) -> Failure {
     Failure::new(exit::FAILURE, format!("invalid response from the daemon: {error}"))
 }
 
-fn refusal(status: StatusCode, body: &[u8]) -> CallError {
+fn refusal(status: StatusCode, body: &[u8]) -> Failure {
     if status == StatusCode::NOT_FOUND && body.is_empty() {
-        return CallError::UnknownRoute;
+        return Failure::new(exit::FAILURE, "the daemon runs an older version, which lacks this command")
+            .with_hint("restart the node with this version");
     }
-    CallError::Failed(serde_json::from_slice(body).unwrap_or_else(|_| {
+    serde_json::from_slice(body).unwrap_or_else(|_| {
         let text = String::from_utf8_lossy(body);
         Failure::new(exit::FAILURE, format!("the daemon refused the request: {text}"))
-    }))
+    })
 }
 
 fn cannot_connect(socket: &Path, error: &io::Error) -> Failure {

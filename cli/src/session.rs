@@ -154,7 +154,7 @@ impl Session {
             .with_hint("it is not run again; check its effects in the guest")
     }
 
-    /// A node or a primary of an earlier release does not know tickets.
+    /// Without a ticket, the input goes in requests, whose replies tell what has become of the session.
     fn path_of_upload(&self) -> InputPath {
         match self.insist(&AccessRequest::Ticket { session: self.id }) {
             Ok(AccessReply::Ticket(ticket)) => InputPath::Raw { ticket },

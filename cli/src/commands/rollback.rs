@@ -78,7 +78,7 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
     confirm
         .ask(&format!("{service} returns to {snapshot}, and no longer has anything written since"), output)?;
     let has_published_ports = client
-        .try_get(routes::DEFINITION.of(&service), None)
+        .get_within(routes::DEFINITION.of(&service), None)
         .is_ok_and(|it| it.spec.options.compose && it.spec.options.lan_mac.is_none());
     let outcome = client.post(routes::ROLLBACK, &call)?;
     let state = match (outcome.running, outcome.cold_boot) {

@@ -11,7 +11,7 @@ use sustain_node::routes::{self, Host as Node};
 
 use super::ports::Network;
 use super::project::Project;
-use crate::client::{CallError, Client};
+use crate::client::Client;
 use crate::host::{Host, cannot};
 use crate::text;
 use crate::upload::tree::Tree;
@@ -30,10 +30,7 @@ pub(crate) fn check(
     project: &mut Project,
     spec: &ServiceSpec,
 ) -> Result<(), Failure> {
-    let nodes = match client.try_get(routes::HOSTS, None) {
-        Err(CallError::UnknownRoute) => Vec::new(),
-        nodes => nodes?,
-    };
+    let nodes = client.get_within(routes::HOSTS, None)?;
     if project.network == Network::Gateway {
         check_shares(&nodes, project, spec)?;
     }

@@ -44,7 +44,7 @@ use crate::session::Guest;
 /// Returns the definition of a service, or fails if that is no Compose application.
 pub(crate) fn definition(guest: &Guest) -> Result<Editable, Failure> {
     let name = &guest.service;
-    let editable = guest.client.try_get(routes::DEFINITION.of(name), None)?;
+    let editable = guest.client.get_within(routes::DEFINITION.of(name), None)?;
     if !editable.spec.options.compose {
         return Err(Failure::new(exit::USAGE, format!("{name} was not created with --compose or --image"))
             .with_hint(format!("`snapctl console {name}` and `snapctl exec {name}` reach its guest")));

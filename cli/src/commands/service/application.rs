@@ -324,7 +324,7 @@ impl NewApplication {
             self.stager.stage(&self.revision)?;
             self.stager.start(&self.revision, self.args.health_timeout)?;
             self.stager.finish(&self.revision)?;
-            // A daemon of an earlier release lacks this route.
+            // The daemon names no snapshot if it cannot reach the primary.
             if let Ok(Some(next)) = client.post(routes::SAVE, &ServiceCall { service: service.clone() }) {
                 return Ok(next.seq);
             }

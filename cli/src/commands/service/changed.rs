@@ -18,7 +18,7 @@ pub(super) const SSH_PORT: u16 = 22;
 
 /// The definition of a created service that this node may change.
 pub(super) fn editable(client: &Client, name: &ServiceName) -> Result<Editable, Failure> {
-    Ok(client.try_get(routes::DEFINITION.of(name), None)?)
+    client.get_within(routes::DEFINITION.of(name), None)
 }
 
 /// Whether a change affects what [`describe_ports`] says.

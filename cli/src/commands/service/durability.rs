@@ -83,8 +83,7 @@ pub(super) fn await_switch(
         _ if mode == DurabilityMode::Async => service.has_log(),
         // Synchronous mode keeps the promise of disk mode too.
         Some(guarantee) => guarantee != mode && guarantee != DurabilityMode::Sync,
-        // An older daemon tells no more than this.
-        None => mode == DurabilityMode::Sync && service.status.disk_only,
+        None => true,
     };
     let began = Instant::now();
     let mut is_announced = false;

@@ -20,7 +20,7 @@ pub(super) fn announce(warnings: &[String], output: &Output) -> Announced {
 
 /// Prints the dangers to a service that is about to start with these settings.
 pub(super) fn announce_start(client: &Client, spec: &ServiceSpec, output: &Output) -> Announced {
-    // An older daemon lacks the route. The command's next request reports any other failure.
+    // The command's next request reports a failure.
     announce(&client.post(routes::FORECAST, spec).unwrap_or_default(), output)
 }
 

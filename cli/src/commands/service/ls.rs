@@ -16,7 +16,7 @@ use sustain_node::{NodeReport, exit, routes};
 use sustain_proto::ServiceName;
 
 use super::hostnames::is_shared;
-use crate::client::{CallError, Client, RESPONSE_TIMEOUT};
+use crate::client::Client;
 use crate::commands::status;
 use crate::output::Output;
 use crate::target::Selection;
@@ -86,12 +86,9 @@ pub(super) fn is_registered(config: &Config, service: &ServiceConfig, output: &O
     status.is_some_and(|status| status.service(&service.name).is_some())
 }
 
-/// The services that a daemon knows. Empty if it is too old to create services.
+/// The services that a daemon knows.
 pub(crate) fn views(client: &Client) -> Result<Vec<ServiceView>, Failure> {
-    match client.try_get(routes::SERVICES, Some(RESPONSE_TIMEOUT)) {
-        Err(CallError::UnknownRoute) => Ok(Vec::new()),
-        outcome => Ok(outcome?),
-    }
+    client.get(routes::SERVICES)
 }
 
 /// The services that the cluster defines, deleted ones included, if the node is running.

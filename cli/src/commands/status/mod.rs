@@ -144,7 +144,6 @@ pub(super) fn name_of(node: &NodeReport, id: NodeId) -> String {
 /// What a service is doing, in a word.
 pub(super) fn state(ServiceReport { status, .. }: &ServiceReport) -> &'static str {
     let power = status.power.map(|power| power.as_str());
-    // An older primary reports no power state.
     power.unwrap_or(if status.server.is_some() { "running" } else { "no primary" })
 }
 

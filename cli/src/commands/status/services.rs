@@ -11,8 +11,7 @@ use sustain_proto::SnapshotId;
 use sustain_proto::human::counted;
 
 use super::{
-    Detail, Report, name_of, pending_restart, restore_points, section, state, survivable, table_lines,
-    tolerance,
+    Detail, Report, name_of, pending_restart, restore_points, section, state, table_lines, tolerance,
 };
 use crate::commands::{drill, service};
 use crate::text;
@@ -38,13 +37,6 @@ fn verdicts(report: &Report) -> Vec<String> {
     verdicts.sort_by_key(|verdict| Reverse(verdict.safety));
     let mut lines: Vec<String> =
         verdicts.iter().map(|it| format!("{}. {}", it.headline, it.summary)).collect();
-    if lines.is_empty() {
-        // An older daemon gives no verdicts.
-        lines.extend(report.node.services.iter().map(|ServiceReport { status, .. }| match status.server {
-            Some(id) => format!("{} runs on {}.", status.service, name_of(&report.node, id)),
-            None => format!("{} has no primary.", status.service),
-        }));
-    }
     let public = &report.node.public_entry;
     lines.extend(public.iter().map(|entry| describe_public_entry(&report.node, entry)));
     for view in &report.views {
@@ -259,8 +251,7 @@ impl Section<'_> {
             return format!("all, on the LAN as {mac}");
         }
         if self.service.overview.ports.is_empty() {
-            // An older daemon reports only the address of the first port.
-            return self.service.status.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string());
+            return "none".to_owned();
         }
         let hostnames = self.service.overview.hostnames.join(" ");
         let describe = |Port { protocol, listen, guest_port, is_shared }: &Port| match protocol {
@@ -322,11 +313,7 @@ fn service_table(Report { node, .. }: &Report) -> Vec<String> {
 
 fn service_row(node: &NodeReport, service: &ServiceReport) -> Vec<String> {
     let status = &service.status;
-    let survives = match node.verdict(service.name()) {
-        Some(verdict) => verdict.survives,
-        // An older daemon gives no verdicts.
-        None => survivable(status.durable_survives, status.bytes_left.is_none()),
-    };
+    let survives = node.verdict(service.name()).map_or(0, |verdict| verdict.survives);
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     vec![
         status.service.to_string(),

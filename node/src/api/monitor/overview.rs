@@ -14,7 +14,7 @@ use crate::config::Hostname;
 use crate::config::drivers::machine_of;
 use crate::service::application::Application;
 
-/// Further fields of a service in a node's status. An older daemon reports none of them.
+/// Further fields of a service in a node's status.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overview {
