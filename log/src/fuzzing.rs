@@ -355,7 +355,7 @@ fn sealed_seed() -> Option<Vec<u8>> {
     let (mut overlay, regions, mut base) = restored();
     let mut capture = Capture::unchanged(&overlay);
     let pages = (0..65).map(|page| (page, vec![page as u8; 4_096])).collect();
-    capture.add_writes(&overlay, &regions[0].name, &pages, &[], true).ok()?;
+    capture.add_writes(&overlay, &regions[0].name, &pages, &[]).ok()?;
     let payload = overlay.commit_sealing(capture, &base.0, Some((&mut Sealer::new(0), true))).ok()?;
     let piece = PackPiece::of(&payload)?;
     let (start, checkpoint) = payload.split_at(piece.in_payload().end);
@@ -368,7 +368,7 @@ fn zeroed_seed() -> Option<Vec<u8>> {
     let mut capture = Capture::unchanged(&overlay);
     let pages = BTreeMap::from([(20, vec![1; 4_096])]);
     let zeroed = 3..50;
-    capture.add_writes(&overlay, &regions[0].name, &pages, &[zeroed], true).ok()?;
+    capture.add_writes(&overlay, &regions[0].name, &pages, &[zeroed]).ok()?;
     decrypt(&overlay.commit(capture, &base.0).ok()?, &mut base).ok()
 }
 

@@ -153,15 +153,14 @@ impl Capture {
         capture
     }
 
-    /// Takes a region's changes from a stream of writes: first the `zeroed` ranges of pages, and then `pages`. Unless
-    /// `has_ranges` allows log format 3, each zeroed page counts like a written one.
+    /// Takes a region's changes from a stream of writes: first the `zeroed` ranges of pages, and then `pages`. If the
+    /// overlay allows copies, each zeroed page counts like a written one.
     pub fn add_writes(
         &mut self,
         overlay: &Overlay,
         name: &RegionName,
         pages: &BTreeMap<u64, Vec<u8>>,
         zeroed: &[Range<u64>],
-        has_ranges: bool,
     ) -> Result<(), CaptureError> {
         let known = overlay.regions.get(name).ok_or(CaptureError::NeedsSnapshot)?;
         let page_count = known.bytes.div_ceil(PAGE);
@@ -172,7 +171,7 @@ impl Capture {
         }
         // A plaintext cannot have both zeroed ranges and copies.
         let (ranges, zero_pages) =
-            if has_ranges && overlay.index.is_none() { (zeroed, &[][..]) } else { (&[][..], zeroed) };
+            if overlay.index.is_none() { (zeroed, &[][..]) } else { (&[][..], zeroed) };
         let number = overlay.regions.range(..name).count();
         for range in ranges {
             let page_count = range.end - range.start;

@@ -69,7 +69,7 @@ impl Primary {
         let contents = |page| (page, self.disk()[page as usize * PAGE_BYTES..][..PAGE_BYTES].to_vec());
         let pages: BTreeMap<_, _> = pages.map(contents).collect();
         let mut capture = Capture::unchanged(&self.overlay);
-        capture.add_writes(&self.overlay, &name("disk"), &pages, zeroed, true).unwrap();
+        capture.add_writes(&self.overlay, &name("disk"), &pages, zeroed).unwrap();
         self.overlay.commit_sealing(capture, &sealing_key(), Some((&mut self.sealer, ends_pack))).unwrap()
     }
 

@@ -15,14 +15,9 @@ const DISK_BYTES: usize = 99 * PAGE_BYTES + 512;
 
 type Pages = BTreeMap<u64, Vec<u8>>;
 
-fn cut(
-    overlay: &mut Overlay,
-    pages: &Pages,
-    zeroed: &[Range<u64>],
-    has_ranges: bool,
-) -> Result<Vec<u8>, CaptureError> {
+fn cut(overlay: &mut Overlay, pages: &Pages, zeroed: &[Range<u64>]) -> Result<Vec<u8>, CaptureError> {
     let mut capture = Capture::unchanged(overlay);
-    capture.add_writes(overlay, &name("disk"), pages, zeroed, has_ranges)?;
+    capture.add_writes(overlay, &name("disk"), pages, zeroed)?;
     overlay.commit(capture, &key(1, 1))
 }
 
@@ -62,6 +57,7 @@ fn every_snapshot_and_the_log_after_it_yield_the_disk() {
             Regions::from([(name("boot"), vec![1; 100]), (name("disk"), noise(&mut random, DISK_BYTES))]);
         let mut stored = (0, regions.clone());
         let mut primary = overlay(0, &regions);
+        primary.allow_copies(seed % 2 == 1);
         let mut entries = Vec::new();
         // The ranges that the disk offers until a snapshot or a checkpoint has read them.
         let mut unread: Vec<Range<u64>> = Vec::new();
@@ -77,7 +73,7 @@ fn every_snapshot_and_the_log_after_it_yield_the_disk() {
                     .unwrap();
                 primary.commit(capture, &key(1, 1))
             } else {
-                cut(&mut primary, &pages, &zeroed, seed % 2 == 0)
+                cut(&mut primary, &pages, &zeroed)
             };
             let is_saved = random.below(8) == 0;
             entries.push(entry(payload.unwrap(), is_saved.then_some(step)));
@@ -110,24 +106,25 @@ fn a_discard_is_a_range_of_any_size() {
     let mut overlay = large_disk();
     let gibibyte = 5..5 + (1 << 18);
     let zeroed = [gibibyte];
-    assert!(cut(&mut overlay, &Pages::new(), &zeroed, true).unwrap().len() < 120);
+    assert!(cut(&mut overlay, &Pages::new(), &zeroed).unwrap().len() < 120);
     assert_eq!(overlay.unsaved_chunks(), 2);
-    assert!(matches!(cut(&mut overlay, &Pages::new(), &zeroed, false), Err(CaptureError::NeedsSnapshot)));
+    overlay.allow_copies(true);
+    assert!(matches!(cut(&mut overlay, &Pages::new(), &zeroed), Err(CaptureError::NeedsSnapshot)));
 }
 
 #[test]
 fn scattered_discards_count_with_the_chunks_that_a_replay_loads() {
     let zeroed: Vec<_> =
         (0..=UNSAVED_CHUNKS_MAX as u64).map(|chunk| 16 * chunk + 1..16 * chunk + 2).collect();
-    assert!(matches!(cut(&mut large_disk(), &Pages::new(), &zeroed, true), Err(CaptureError::NeedsSnapshot)));
-    assert!(cut(&mut large_disk(), &Pages::new(), &zeroed[1..], true).is_ok());
+    assert!(matches!(cut(&mut large_disk(), &Pages::new(), &zeroed), Err(CaptureError::NeedsSnapshot)));
+    assert!(cut(&mut large_disk(), &Pages::new(), &zeroed[1..]).is_ok());
 }
 
 #[test]
 fn a_takeover_after_a_discard_has_room_for_further_cuts() {
     let regions = Regions::from([(name("disk"), vec![1; 64 * PAGE_BYTES])]);
     let all = 0..64;
-    let payload = cut(&mut overlay(0, &regions), &Pages::new(), &[all], true).unwrap();
+    let payload = cut(&mut overlay(0, &regions), &Pages::new(), &[all]).unwrap();
     assert_eq!(replay(0, &regions, &[entry(payload, None)], key(1, 1)).unwrap().unsaved_chunks(), 0);
 }
 
@@ -137,13 +134,13 @@ fn a_rewritten_page_costs_only_its_change_while_it_is_cached() {
     let mut page = noise(&mut Random::new(0), PAGE_BYTES);
     let mut rewrite = |overlay: &mut Overlay| {
         page[0] = page[0].wrapping_add(1);
-        cut(overlay, &[(0, page.clone())].into(), &[], true).unwrap().len()
+        cut(overlay, &[(0, page.clone())].into(), &[]).unwrap().len()
     };
     assert!(rewrite(&mut overlay) > PAGE_BYTES);
     assert!(rewrite(&mut overlay) < 200);
     for generation in 1..=2 {
         let pages = (0..CACHED_PAGES_MAX).map(|page| ((generation << 12) + page as u64, vec![1; PAGE_BYTES]));
-        cut(&mut overlay, &pages.collect(), &[], true).unwrap();
+        cut(&mut overlay, &pages.collect(), &[]).unwrap();
     }
     assert!(rewrite(&mut overlay) > PAGE_BYTES);
 }
@@ -157,6 +154,6 @@ fn writes_outside_of_the_disk_are_refused() {
         (Pages::new(), end..end + 1),
     ];
     for (pages, zeroed) in faults {
-        assert!(matches!(cut(&mut large_disk(), &pages, &[zeroed], true), Err(CaptureError::NeedsSnapshot)));
+        assert!(matches!(cut(&mut large_disk(), &pages, &[zeroed]), Err(CaptureError::NeedsSnapshot)));
     }
 }

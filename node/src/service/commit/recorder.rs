@@ -113,7 +113,7 @@ impl SnapshotSink for Sink<'_> {
         frozen: Box<dyn FrozenRegion>,
     ) -> Result<(), Failure> {
         self.disk = Some((name.clone(), frozen));
-        let added = self.capture.add_writes(self.overlay, name, &writes.blocks, &writes.zeroed, true);
+        let added = self.capture.add_writes(self.overlay, name, &writes.blocks, &writes.zeroed);
         self.needs_snapshot |= added.is_err();
         Ok(added?)
     }
@@ -184,7 +184,7 @@ impl Recorder {
         let name = RegionName::new(REGION_DISK).ok()?;
         let writes = self.writes.as_ref()?.take()?;
         let mut capture = Capture::unchanged(&self.overlay);
-        if capture.add_writes(&self.overlay, &name, &writes.blocks, &writes.zeroed, true).is_err() {
+        if capture.add_writes(&self.overlay, &name, &writes.blocks, &writes.zeroed).is_err() {
             self.log = None;
             return None;
         }
