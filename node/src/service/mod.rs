@@ -16,6 +16,7 @@ mod command;
 mod commit;
 mod control;
 mod driver;
+mod errand;
 mod handle;
 mod jobs;
 mod proxy;

@@ -11,9 +11,10 @@ use super::Driver;
 use crate::events::Happening;
 use crate::service::command::Answer;
 use crate::service::commit::Target;
+use crate::service::errand::sync_briefly;
 use crate::service::jobs::peers;
 use crate::service::types::ProblemKind;
-use crate::service::vm::{VmCommand, sync_briefly};
+use crate::service::vm::VmCommand;
 
 /// How long a guest on a full disk gets to continue on the freed reserve.
 const RESERVE_MS: u64 = 3_000;

@@ -5,7 +5,6 @@ pub(super) mod auxiliary;
 mod backfill;
 mod boot;
 mod cancel;
-mod errand;
 mod errors;
 mod generation;
 mod healing;
@@ -27,7 +26,6 @@ mod trial;
 
 pub(super) use backfill::Remainder;
 pub(super) use cancel::CancelOnDrop;
-pub(super) use errand::{sync_and_answer, sync_briefly};
 pub(super) use errors::is_out_of_space;
 pub(super) use hot::HotLink;
 pub(super) use ingest::ingest_unsaved;

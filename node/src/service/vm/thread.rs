@@ -21,7 +21,6 @@ use sustain_vmdriver::{
 use tokio::sync::mpsc;
 
 use super::boot::{boot_as_before, boot_as_configured};
-use super::errand::{Attempt, start_sync};
 use super::errors::{is_node_failure, needs_cold_boot};
 use super::hot::{Follower, HotLink};
 use super::lazy::Backing;
@@ -33,6 +32,7 @@ use super::running::{Evicting, NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::replica::repair::Repairer;
 use crate::service::commit::{Ports, Signals};
+use crate::service::errand::{Attempt, start_sync};
 use crate::service::types::{
     COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY, ProblemKind, VmSettings,
     current_hardware,

@@ -6,8 +6,9 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 
 use crate::exit;
 use crate::failure::Failure;
+use crate::service::errand::sync_and_answer;
 use crate::service::types::requests::{Freed, Progress, Response};
-use crate::service::vm::{VmCommand, VmThread, sync_and_answer};
+use crate::service::vm::{VmCommand, VmThread};
 
 /// The requests of one kind, by their IDs.
 pub(super) struct Polled<T> {

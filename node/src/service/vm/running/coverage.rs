@@ -17,7 +17,7 @@ use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::service::commit::Extent;
-use crate::service::vm::errand::{Errand, Script, start_sync};
+use crate::service::errand::{Errand, Script, start_sync};
 use crate::service::vm::messages::{Start, VmReport};
 
 /// The unsent memory with which loading ends. Clients wait for it once.

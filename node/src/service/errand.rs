@@ -85,7 +85,7 @@ fn sync(agent: &dyn GuestAgent, timeout: Duration) -> Result<(), GuestError> {
 }
 
 /// Lets a guest write its cache back before a snapshot whose memory may be given up. Blocks briefly.
-pub(in crate::service) fn sync_briefly(vm: &mut dyn Vm) {
+pub(super) fn sync_briefly(vm: &mut dyn Vm) {
     let attempt = start_sync(vm, LAST_SYNC_PATIENCE);
     while attempt.as_ref().is_some_and(Attempt::is_awaited) {
         thread::sleep(SAVING_POLL);
@@ -99,7 +99,7 @@ pub(super) fn start_sync(vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> 
 }
 
 /// Syncs a guest on a thread of its own, which sends the outcome. Snapshots and checkpoints continue meanwhile.
-pub(in crate::service) fn sync_and_answer(vm: &mut dyn Vm, answer: oneshot::Sender<Result<(), String>>) {
+pub(super) fn sync_and_answer(vm: &mut dyn Vm, answer: oneshot::Sender<Result<(), String>>) {
     let is_diskless = vm.hardware().is_some_and(|hardware| hardware.disk_bytes.is_none());
     // The caller may have gone, and learns of a thread that has not started from the dropped sender.
     if is_diskless || vm.power() == Power::Off {
