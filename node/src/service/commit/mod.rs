@@ -14,6 +14,7 @@
 //! The VM's thread owns a [`Recording`], through which it takes checkpoints or leaves the cuts of disk mode to the
 //! cutter. It takes a cut itself only for a snapshot, or if the disk's stream cannot tell all changes.
 
+mod coverage;
 mod cutter;
 mod direct;
 mod election;
@@ -27,6 +28,7 @@ mod signals;
 mod target;
 mod waits;
 
+pub(super) use coverage::Coverage;
 pub(super) use election::Network;
 pub(super) use gate::OutputGate;
 pub(super) use recorder::{Checkpoint, Extent, Failure, FrozenDisk, Recorder};

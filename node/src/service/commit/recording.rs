@@ -1,20 +1,49 @@
-//! The commit path's state for one running VM: its recorder, and who takes its cuts.
+//! The commit path's state for one running VM: its recorder, what its checkpoints cover, and who takes them when.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use sustain_log::CheckpointPace;
+use sustain_vmdriver::Vm;
 
+use super::coverage::Coverage;
 use super::cutter::CutterThread;
-use super::recorder::Recorder;
+use super::recorder::{Extent, Failure, Recorder};
 use super::shared_log::SharedLog;
+use crate::limits;
 
-#[derive(Default)]
 pub(crate) struct Recording {
     recorder: Arc<Mutex<Option<Recorder>>>,
     cutter: Option<CutterThread>,
+    pub(in crate::service) coverage: Coverage,
+    /// The period of disk mode in which the guest has synced or booted. In it, no promise rests on the memory.
+    pub(crate) synced_period: Option<u64>,
+    pace: CheckpointPace,
+    created: Instant,
+    /// The last checkpoint has failed for a reason that does not pass by itself.
+    pub(crate) has_failed: bool,
+    /// The guest had no recent client at the last checkpoint.
+    was_unattended: bool,
+    /// The size of the chunks that queued trims have changed since the last snapshot began.
+    pub(crate) trimmed_bytes: u64,
 }
 
 impl Recording {
+    pub(crate) fn new() -> Self {
+        Self {
+            recorder: Arc::default(),
+            cutter: None,
+            coverage: Coverage::Memory,
+            synced_period: None,
+            pace: CheckpointPace::default(),
+            created: Instant::now(),
+            has_failed: false,
+            was_unattended: false,
+            trimmed_bytes: 0,
+        }
+    }
+
     /// The thread that takes a checkpoint holds this lock until its entry is appended.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Option<Recorder>> {
         self.recorder.lock()
@@ -49,6 +78,64 @@ impl Recording {
         if let Some(recorder) = &mut *self.lock() {
             recorder.writes = None;
         }
+    }
+
+    pub(crate) fn cover_memory(&mut self, log: &SharedLog) {
+        self.coverage = Coverage::Memory;
+        self.end_streaming(log);
+        log.stop_cutting();
+    }
+
+    pub(crate) fn cover_disk(&mut self, log: &SharedLog, period: u64) {
+        if log.start_cutting(period) {
+            self.coverage = Coverage::Disk;
+            log.request_checkpoint();
+        }
+    }
+
+    /// Decides what the checkpoint or snapshot that begins now captures.
+    pub(crate) fn next_extent(&mut self, vm: &mut dyn Vm, log: &SharedLog, has_copies: bool) -> Extent {
+        // While checkpoints are cuts, no promise depends on the memory, whichever mode has been set meanwhile.
+        if self.coverage.has_cuts() {
+            self.synced_period = log.disk_period();
+        }
+        vm.set_memory_optional(self.synced_period.is_some() && self.synced_period == log.disk_period());
+        self.coverage.next_extent(has_copies)
+    }
+
+    /// The time until the next checkpoint may begin.
+    pub(crate) fn rest_left(&self, is_busy: bool) -> Duration {
+        self.pace.due(is_busy).saturating_sub(self.created.elapsed())
+    }
+
+    /// Takes a checkpoint on the VM's thread. Returns none if there is no recorder.
+    pub(crate) fn checkpoint(
+        &mut self,
+        vm: &mut dyn Vm,
+        log: &SharedLog,
+        extent: Extent,
+        is_unattended: bool,
+    ) -> Option<Result<(), Failure>> {
+        let begun = self.created.elapsed();
+        let mut locked = self.recorder.lock();
+        let recorder = locked.as_mut()?;
+        let outcome = recorder.checkpoint(vm, log, None, extent).map(drop);
+        // The cache is full of what clients have changed. Background work refills as much of it as it needs.
+        if is_unattended && !self.was_unattended {
+            recorder.overlay.shrink_cache(limits::UNATTENDED_CACHED_CHUNKS_MAX);
+        }
+        drop(locked);
+        self.was_unattended = is_unattended;
+        self.pace.taken(begun, self.created.elapsed());
+        Some(outcome)
+    }
+
+    /// Shows why the log cannot continue, or that it can. After a failure, the next attempt waits for `retry`.
+    pub(crate) fn note_failure(&mut self, log: &SharedLog, failure: Option<String>, retry: Duration) {
+        if failure.is_some() {
+            self.pace.failed(self.created.elapsed() + retry);
+        }
+        log.meter.lock().failure = failure;
     }
 }
 

@@ -117,7 +117,7 @@ impl Running {
         let is_stuck = self.is_failing || self.settings.awaits_probe || !self.settings.signals.has_peers();
         if let Some(durable) = durable.filter(|info| seq.is_some_and(|seq| info.seq >= seq)) {
             self.start_rebase(Some(durable.id), Occasion::Collection, reports);
-        } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX && !self.logging.is_saving() {
+        } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX && !self.is_saving() {
             if !self.is_failing && seq.is_some_and(|seq| self.seq >= seq) {
                 // A full standby may lack the room for anything but the result. The newest durable snapshot stays.
                 self.start_rebase(self.parent, Occasion::Collection, reports);

@@ -1,13 +1,4 @@
 //! Decides whether a running VM's checkpoints are cuts of its disk, and changes between cuts and the whole VM.
-//!
-//! ```text
-//!         a move, or a switch to sync              little is left
-//! disk ───────────────────────────────▶ loading ───────────────────▶ memory
-//!   ▲         the guest has synced                   disk mode         │
-//!   └────────────────────────────────── draining ◀─────────────────────┘
-//! ```
-//! Loading has the guarantee of disk mode, and draining that of synchronous mode. A resumed guest begins with its
-//! memory covered, because that may be the only place of a write which an earlier mode has promised to keep.
 
 use std::time::Duration;
 
@@ -16,7 +7,7 @@ use sustain_failover::write_back::WriteBackWait;
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
-use crate::service::commit::Extent;
+use crate::service::commit::{Coverage, Extent};
 use crate::service::errand::{Errand, Script, start_sync};
 use crate::service::vm::messages::{Start, VmReport};
 
@@ -31,29 +22,6 @@ const PASSES_MAX: u64 = 2;
 
 /// How long a requested snapshot waits for the guest to sync. No other snapshot can begin meanwhile.
 const SYNC_PATIENCE: Duration = Duration::from_secs(3);
-
-#[derive(Debug)]
-pub(super) enum Coverage {
-    Disk,
-    /// Cuts carry the memory in portions. The budget is what they may still carry, once the memory has been measured.
-    Loading {
-        portion_bytes: u64,
-        budget_bytes: Option<u64>,
-    },
-    Memory,
-    /// The guest writes its cache back, in the period of disk mode with this number.
-    Draining {
-        period: u64,
-        sync: Errand,
-        wait: WriteBackWait,
-    },
-}
-
-impl Coverage {
-    pub(super) const fn has_cuts(&self) -> bool {
-        matches!(self, Self::Disk | Self::Loading { .. })
-    }
-}
 
 /// The guest's setting for write-back, which a reboot resets.
 #[derive(Debug)]
@@ -74,50 +42,37 @@ impl Running {
         if self.leaving.wants_memory() {
             return None;
         }
-        let is_possible = self.coverage.has_cuts()
+        let is_possible = self.recording.coverage.has_cuts()
             || self.vm.hardware().is_none_or(|hardware| hardware.disk_bytes.is_some());
         is_possible.then_some(period)
     }
 
     /// Chooses the coverage of a VM that has just started or powered off.
     pub(in crate::service::vm) fn begin_coverage(&mut self, start: Start) {
-        self.cover_memory();
+        self.recording.cover_memory(&self.settings.signals.log);
         self.write_back = WriteBack::USUAL;
-        self.synced_period =
+        self.recording.synced_period =
             self.log().disk_period().filter(|_| start == Start::Resumed && self.vm.is_memory_optional());
         if start != Start::Booted {
             return;
         }
         if let Some(period) = self.cutting_period() {
-            self.cover_disk(period);
+            self.recording.cover_disk(&self.settings.signals.log, period);
         }
     }
 
     /// Lets a restored guest in disk mode take snapshots before its first successful probe. A pin or an export would
     /// otherwise lack what it has written since its boot.
     pub(in crate::service::vm) fn save_cuts_at_once(&mut self) {
-        if self.coverage.has_cuts() {
+        if self.recording.coverage.has_cuts() {
             self.healthy();
-        }
-    }
-
-    fn cover_memory(&mut self) {
-        self.coverage = Coverage::Memory;
-        self.logging.recording.end_streaming(self.log());
-        self.log().stop_cutting();
-    }
-
-    fn cover_disk(&mut self, period: u64) {
-        if self.log().start_cutting(period) {
-            self.coverage = Coverage::Disk;
-            self.log().request_checkpoint();
         }
     }
 
     /// Whether the log can begin anew at once, as it must when the memory is added or dropped.
     fn may_change_regions(&self) -> bool {
         !self.is_failing
-            && !self.logging.is_saving()
+            && !self.is_saving()
             && self.log().backlog().is_some()
             && self.remainder().is_none_or(|remainder| !remainder.blocks_snapshots)
     }
@@ -131,11 +86,11 @@ impl Running {
         self.adjust_write_back();
         let now_ms = self.clock.now_ms();
         let has_log = self.log().durability().has_log();
-        match (self.cutting_period(), &mut self.coverage) {
+        match (self.cutting_period(), &mut self.recording.coverage) {
             (Some(_), Coverage::Disk) | (None, Coverage::Memory) => {}
             (None, Coverage::Disk) if has_log => {
                 if self.may_change_regions() {
-                    self.coverage = Coverage::Loading { portion_bytes: 0, budget_bytes: None };
+                    self.recording.coverage = Coverage::Loading { portion_bytes: 0, budget_bytes: None };
                 }
             }
             (None, Coverage::Loading { budget_bytes, .. }) if has_log => {
@@ -144,17 +99,17 @@ impl Running {
                 let Some(unsent_bytes) = self.vm.unsent_memory_bytes(few_bytes) else { return };
                 budget_bytes.get_or_insert(PASSES_MAX * unsent_bytes);
                 if unsent_bytes <= few_bytes || (is_spent && !self.leaving.wants_memory()) {
-                    self.cover_memory();
+                    self.recording.cover_memory(&self.settings.signals.log);
                     // The standbys prove on a snapshot that they can resume the memory.
                     if !self.leaving.wants_memory() {
                         self.hasten(Duration::ZERO);
                     }
                 }
             }
-            (None, _) => self.cover_memory(),
+            (None, _) => self.recording.cover_memory(&self.settings.signals.log),
             (Some(period), Coverage::Loading { .. }) => {
                 if self.may_change_regions() {
-                    self.cover_disk(period);
+                    self.recording.cover_disk(&self.settings.signals.log, period);
                 }
             }
             (Some(present), Coverage::Draining { period, sync, wait }) if *period == present => {
@@ -167,12 +122,12 @@ impl Running {
                         let what = "the guest has no agent that runs `sync`, so disk mode relies on its own write-back";
                         reports.push(VmReport::Warning(what.to_owned()));
                     }
-                    self.cover_disk(present);
+                    self.recording.cover_disk(&self.settings.signals.log, present);
                 }
             }
             (Some(period), _) => {
                 let sync = Errand::new(Script::SYNC);
-                self.coverage = Coverage::Draining { period, sync, wait: WriteBackWait::default() };
+                self.recording.coverage = Coverage::Draining { period, sync, wait: WriteBackWait::default() };
             }
         }
     }
@@ -180,10 +135,10 @@ impl Running {
     /// Keeps the guest's write-back short in disk mode.
     fn adjust_write_back(&mut self) {
         // The agent runs one command at a time, and the sync comes first.
-        if matches!(self.coverage, Coverage::Draining { .. }) {
+        if matches!(self.recording.coverage, Coverage::Draining { .. }) {
             return;
         }
-        let short_since = (self.coverage.has_cuts() || self.log().disk_period().is_some())
+        let short_since = (self.recording.coverage.has_cuts() || self.log().disk_period().is_some())
             .then(|| self.vm.kernel_state().resets);
         let write_back = &mut self.write_back;
         if short_since != write_back.short_since && !matches!(write_back.errand, Errand::Running { .. }) {
@@ -199,31 +154,19 @@ impl Running {
 
     /// Decides what the checkpoint or snapshot that begins now captures.
     pub(super) fn next_extent(&mut self) -> Extent {
-        // While checkpoints are cuts, no promise depends on the memory, whichever mode has been set meanwhile.
-        if self.coverage.has_cuts() {
-            self.synced_period = self.log().disk_period();
-        }
-        let is_optional = self.synced_period.is_some() && self.synced_period == self.log().disk_period();
-        self.vm.set_memory_optional(is_optional);
-        match &mut self.coverage {
-            Coverage::Disk => Extent::Cut { memory_bytes: None },
-            Coverage::Loading { portion_bytes, budget_bytes } => {
-                *budget_bytes = budget_bytes.map(|bytes| bytes.saturating_sub(*portion_bytes));
-                Extent::Cut { memory_bytes: Some(std::mem::take(portion_bytes)) }
-            }
-            Coverage::Memory | Coverage::Draining { .. } => Extent::Whole { has_copies: self.has_copies() },
-        }
+        let has_copies = self.has_copies();
+        self.recording.next_extent(&mut *self.vm, &self.settings.signals.log, has_copies)
     }
 
     /// Whether the guest runs, and its next snapshot will lack the writes in its cache.
     pub(in crate::service::vm) fn needs_sync(&self) -> bool {
-        self.coverage.has_cuts() && self.phase == Phase::Serving
+        self.recording.coverage.has_cuts() && self.phase == Phase::Serving
     }
 
     /// Lets the guest sync before a snapshot without its memory, if a pin, an export or a mark waits for that.
     pub(super) fn sync_on_request(&mut self) {
         let signals = self.settings.signals.clone();
-        if !self.coverage.has_cuts() {
+        if !self.recording.coverage.has_cuts() {
             return signals.set_unsynced_seq(None);
         }
         if !self.takes_checkpoints() {

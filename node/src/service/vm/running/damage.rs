@@ -70,7 +70,7 @@ impl Running {
     /// Makes a snapshot due if it would replace a damaged one or recover lost data, even if the guest is idle or off.
     pub(in crate::service::vm) fn mend_if_due(&mut self) {
         let now_ms = self.clock.now_ms();
-        if now_ms < self.damage.look_ms || self.phase != Phase::Serving || self.logging.is_saving() {
+        if now_ms < self.damage.look_ms || self.phase != Phase::Serving || self.is_saving() {
             return;
         }
         self.damage.look_ms = now_ms + LOOK_INTERVAL_MS;

@@ -54,7 +54,7 @@ impl Running {
     pub(in crate::service::vm) fn evict_if_due(&mut self) {
         let now_ms = self.clock.now_ms();
         // In these states, the disk differs from the parent by more than the unsaved changes.
-        if self.logging.is_saving() || self.revert.is_some() {
+        if self.is_saving() || self.revert.is_some() {
             return;
         }
         let Some(mut evicting) = self.settings.evicting.take_if(|evicting| now_ms >= evicting.due_ms) else {
@@ -87,7 +87,7 @@ impl Running {
             evicting.stored = backing.newest_disk(parent, base.unwrap_or(parent))?.map(|disk| (parent, disk));
         }
         let Some((_, stored)) = &evicting.stored else { return Ok(()) };
-        let changes = self.logging.recording.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
+        let changes = self.recording.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
         let disk = changes.regions.iter().find(|(name, _)| name.as_str() == REGION_DISK);
         let unsaved = disk.map_or_else(Vec::new, |(_, region)| region.ranges());
         let evicted_bytes = self.vm.evict_disk(stored.clone(), &unsaved, bytes)?;

@@ -6,8 +6,8 @@ use sustain_base::error_chain;
 use sustain_failover::handover::departure::Patience;
 use sustain_vmdriver::Power;
 
-use super::coverage::Coverage;
 use super::{Activity, Running};
+use crate::service::commit::Coverage;
 use crate::service::vm::messages::VmReport;
 
 /// The time between two requests to shut down.
@@ -51,7 +51,7 @@ impl Running {
     pub(in crate::service::vm) fn prepare_to_leave(&mut self, patience: Patience) {
         let now_ms = self.clock.now_ms();
         let Patience { memory_ms, shutdown_ms } = patience;
-        self.leaving = if self.leaving.expects_power_off() && self.coverage.has_cuts() {
+        self.leaving = if self.leaving.expects_power_off() && self.recording.coverage.has_cuts() {
             Leaving::ShuttingDown { until_ms: now_ms + shutdown_ms, request_ms: now_ms }
         } else {
             Leaving::SendingMemory { until_ms: now_ms + memory_ms, shutdown_ms }
@@ -86,14 +86,15 @@ impl Running {
                 let is_late = now_ms >= until_ms;
                 if self.activity != Activity::On
                     || !self.log().disk.is_disk_only()
-                    || ((is_late || !self.log().durability().has_log()) && !self.coverage.has_cuts())
+                    || ((is_late || !self.log().durability().has_log())
+                        && !self.recording.coverage.has_cuts())
                 {
                     self.leaving = Leaving::WithMemory;
                     reports.push(VmReport::ReadyToLeave { has_memory: self.activity == Activity::On });
                 } else if is_late {
                     let what = "the guest's memory cannot be sent in time, so it shuts down and boots on its next node";
                     reports.push(VmReport::Warning(what.to_owned()));
-                    self.coverage = Coverage::Disk;
+                    self.recording.coverage = Coverage::Disk;
                     self.leaving =
                         Leaving::ShuttingDown { until_ms: now_ms + shutdown_ms, request_ms: now_ms };
                 }

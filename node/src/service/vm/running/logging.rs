@@ -10,38 +10,22 @@ use std::{io, thread};
 use sustain_base::error_chain;
 use sustain_failover::pacing::Taken;
 use sustain_failover::throttle::ThrottleCause;
-use sustain_log::{CheckpointPace, Leader, Overlay};
+use sustain_log::{Leader, Overlay};
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::PushReport;
 use sustain_vmdriver::OutputHold;
 
-use super::coverage::Coverage;
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::replica::logged::checkpoint_key;
-use crate::service::commit::{Checkpoint, Epoch, Extent, Failure, Recorder, Recording, SharedLog};
+use crate::service::commit::{Checkpoint, Coverage, Epoch, Extent, Failure, Recorder, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
 use crate::service::vm::push::{BackgroundPush, Contents, NoParent};
 
-pub(super) struct Logging {
-    pub(super) recording: Recording,
-    saving: Option<Saving>,
-    pace: CheckpointPace,
-    /// The last checkpoint has failed for a reason that does not pass by itself.
-    has_failed: bool,
-    created: Instant,
-    /// Until when the first snapshot after a takeover may wait for the guest.
-    catches_up_until_ms: u64,
-    /// The guest had no recent client at the last checkpoint.
-    was_unattended: bool,
-    /// The size of the chunks that queued trims have changed since the last snapshot began.
-    trimmed_bytes: u64,
-}
-
 /// A snapshot that is being written.
-struct Saving {
+pub(super) struct Saving {
     push: BackgroundPush,
     started: Instant,
     begun_ms: u64,
@@ -54,31 +38,18 @@ struct Saving {
     is_outdated: bool,
 }
 
-impl Logging {
-    pub(super) fn new() -> Self {
-        Self {
-            recording: Recording::default(),
-            saving: None,
-            pace: CheckpointPace::default(),
-            has_failed: false,
-            created: Instant::now(),
-            catches_up_until_ms: 0,
-            was_unattended: false,
-            trimmed_bytes: 0,
-        }
-    }
-
+impl Running {
     pub(super) const fn is_saving(&self) -> bool {
         self.saving.is_some()
     }
 
     /// The snapshot that is being written does not have the final state of a VM that is off.
-    pub(super) fn outdate(&mut self) {
-        self.saving.iter_mut().for_each(|saving| saving.is_outdated = true);
+    pub(super) fn outdate_saving(&mut self) {
+        if let Some(saving) = &mut self.saving {
+            saving.is_outdated = true;
+        }
     }
-}
 
-impl Running {
     pub(super) fn log(&self) -> &SharedLog {
         &self.settings.signals.log
     }
@@ -90,12 +61,12 @@ impl Running {
 
     /// Leaves the cuts to the cutter while the guest serves and changes only its disk.
     fn choose_cutter(&mut self) {
-        let is_serving = matches!(self.coverage, Coverage::Disk)
+        let is_serving = matches!(self.recording.coverage, Coverage::Disk)
             && self.phase == Phase::Serving
             && self.activity == Activity::On
             && !matches!(self.boot_hold, BootHold::Until(_));
         let may_stream = is_serving && self.takes_checkpoints();
-        self.logging.recording.choose_cutter(&self.settings.signals.log, may_stream);
+        self.recording.choose_cutter(&self.settings.signals.log, may_stream);
     }
 
     /// The VM was restored from its parent and a replayed tail, with which the log of `epoch` ends. Without that, the
@@ -103,16 +74,16 @@ impl Running {
     pub(crate) fn continues_log(&mut self, overlay: Overlay, epoch: Option<Epoch>) {
         let manifest = self.parent.and_then(|parent| self.settings.store.manifest(parent).ok());
         let key = manifest.and_then(|(manifest, _)| checkpoint_key(&self.settings.store, manifest.key));
-        *self.logging.recording.lock() = Some(Recorder::new(overlay, epoch.zip(key)));
+        *self.recording.lock() = Some(Recorder::new(overlay, epoch.zip(key)));
         // A replica whose log has diverged can rejoin only at a snapshot of this term.
         self.hasten(limits::TERM_SNAPSHOT_WAIT);
-        self.logging.catches_up_until_ms = self.clock.now_ms() + limits::TERM_SNAPSHOT_WAIT_MAX_MS;
+        self.catches_up_until_ms = self.clock.now_ms() + limits::TERM_SNAPSHOT_WAIT_MAX_MS;
     }
 
     /// Whether the guest is still serving the clients that waited for a takeover, and needs no snapshot for that. The
     /// first snapshot finds the store's caches empty, and would occupy a core for seconds.
     pub(super) fn is_catching_up(&self, now_ms: u64) -> bool {
-        if now_ms >= self.logging.catches_up_until_ms || !self.takes_checkpoints() || !self.has_work() {
+        if now_ms >= self.catches_up_until_ms || !self.takes_checkpoints() || !self.has_work() {
             return false;
         }
         let voters = self.log().read(Leader::voters).unwrap_or_default();
@@ -122,7 +93,7 @@ impl Running {
     /// Whether the guest has work that checkpoints of its memory protect, and neither it nor a voter awaits a snapshot.
     pub(super) fn is_busy_on_log(&self, now_ms: u64) -> bool {
         self.takes_checkpoints()
-            && !self.coverage.has_cuts()
+            && !self.recording.coverage.has_cuts()
             && self.has_work()
             && self.throttle.cause(now_ms) != Some(ThrottleCause::Snapshots)
             && self
@@ -133,19 +104,19 @@ impl Running {
 
     /// Whether the log ends in the state of the last checkpoint, so that it can take the next.
     fn is_logged(&self) -> bool {
-        let logged = self.logging.recording.read(|recorder| Some(recorder.log.as_ref()?.0)).flatten();
+        let logged = self.recording.read(|recorder| Some(recorder.log.as_ref()?.0)).flatten();
         logged.zip(self.log().epoch(self.term)).is_some_and(|(own, (epoch, _))| own == epoch)
     }
 
     /// Whether the next checkpoint can be expected to succeed.
     pub(super) fn takes_checkpoints(&self) -> bool {
-        self.is_logged() && !self.logging.has_failed && !self.is_on_trial()
+        self.is_logged() && !self.recording.has_failed && !self.is_on_trial()
     }
 
     /// Makes the next snapshot one that is read from the VM.
     pub(super) fn stop_logging(&mut self) {
-        self.logging.recording.end_streaming(self.log());
-        self.logging.recording.lock().iter_mut().for_each(|recorder| recorder.log = None);
+        self.recording.end_streaming(self.log());
+        self.recording.lock().iter_mut().for_each(|recorder| recorder.log = None);
     }
 
     /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
@@ -157,18 +128,18 @@ impl Running {
         extent: Extent,
     ) {
         self.throttle.checkpoint_taken(self.clock.now_ms());
-        self.logging.trimmed_bytes = 0;
+        self.recording.trimmed_bytes = 0;
         let manifest = epoch.and_then(|_| self.settings.store.manifest(push.snapshot).ok());
         let recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
             let snapshot = Held { term: manifest.term, seq: manifest.seq };
             self.log().restart_at(epoch, ticket, snapshot, push.bytes_new);
-            self.logging.has_failed = false;
+            self.recording.has_failed = false;
             let log = checkpoint_key(&self.settings.store, manifest.key).map(|key| (epoch, key));
             let mut recorder = Recorder::new(Overlay::new(snapshot, &manifest.regions), log);
             recorder.follow(&*self.vm, extent);
             recorder
         });
-        *self.logging.recording.lock() = recorder;
+        *self.recording.lock() = recorder;
     }
 
     /// Continues the log under the key of the parent, if a rebase has changed that. The old key may be removed, so a
@@ -176,7 +147,7 @@ impl Running {
     pub(super) fn check_log_key(&mut self) {
         let store = &self.settings.store;
         let Some((manifest, _)) = self.parent.and_then(|parent| store.manifest(parent).ok()) else { return };
-        let Some(recorder) = &mut *self.logging.recording.lock() else { return };
+        let Some(recorder) = &mut *self.recording.lock() else { return };
         let Some((epoch, used)) = &recorder.log else { return };
         if used.id() != manifest.key {
             recorder.log = checkpoint_key(store, manifest.key).map(|key| (*epoch, key));
@@ -199,14 +170,14 @@ impl Running {
             false => is_wanted || !self.settings.awaits_probe || self.activity != Activity::On,
         };
         // A cut does not pause the guest, which therefore needs no rest from it.
-        let due = self.logging.pace.due(!self.coverage.has_cuts() && self.has_work());
-        if is_due { due.saturating_sub(self.logging.created.elapsed()) } else { Duration::MAX }
+        let rest = self.recording.rest_left(!self.recording.coverage.has_cuts() && self.has_work());
+        if is_due { rest } else { Duration::MAX }
     }
 
     /// How long the VM's thread may sleep, unless it is woken.
     pub(crate) fn idle_time(&self) -> Duration {
-        let snapshot = if self.logging.is_saving() { Duration::MAX } else { self.due_in() };
-        let poll = if self.coverage.has_cuts() {
+        let snapshot = if self.is_saving() { Duration::MAX } else { self.due_in() };
+        let poll = if self.recording.coverage.has_cuts() {
             Duration::from_millis(self.throttle.write_poll_ms())
         } else if self.log().durability().has_log() {
             Duration::from_millis(self.throttle.poll_ms(self.clock.now_ms()))
@@ -220,7 +191,7 @@ impl Running {
     fn is_checkpoint_due(&mut self) -> bool {
         self.choose_cutter();
         self.limit_writes();
-        let has_rested = self.logging.pace.due(false) <= self.logging.created.elapsed();
+        let has_rested = self.recording.rest_left(false).is_zero();
         self.regulate() && has_rested || self.checkpoint_due_in().is_zero()
     }
 
@@ -242,12 +213,8 @@ impl Running {
         if !self.is_logged() {
             let failure =
                 self.take_snapshot(reports).err().map(|why| format!("no snapshot can be taken: {why}"));
-            self.note_failure(failure, limits::LOG_RETRY);
-        } else if self.has_large_changes()
-            && !self.is_failing
-            && !self.is_ending()
-            && !self.logging.is_saving()
-        {
+            self.recording.note_failure(&self.settings.signals.log, failure, limits::LOG_RETRY);
+        } else if self.has_large_changes() && !self.is_failing && !self.is_ending() && !self.is_saving() {
             self.begin_snapshot(reports);
         }
         if self.phase == Phase::LastCheckpoint && !self.log().wants_checkpoint() {
@@ -259,17 +226,17 @@ impl Running {
     /// that the throttle holds trims back only when the quorum is two snapshots behind.
     pub(super) fn count_trims(&mut self, bytes: u64) {
         if bytes > 0 {
-            self.logging.trimmed_bytes += bytes;
+            self.recording.trimmed_bytes += bytes;
             self.log().count_copies(bytes / 2);
         }
     }
 
     /// Whether the changes since the last snapshot make another one due, whatever the interval.
     fn has_large_changes(&self) -> bool {
-        let is_idle = self.throttle.is_unattended(self.clock.now_ms()) && !self.coverage.has_cuts();
-        let is_disk_only = matches!(self.coverage, Coverage::Disk);
+        let is_idle = self.throttle.is_unattended(self.clock.now_ms()) && !self.recording.coverage.has_cuts();
+        let is_disk_only = matches!(self.recording.coverage, Coverage::Disk);
         let is_large = |recorder: &Recorder| {
-            self.logging.trimmed_bytes >= limits::COPIED_BYTES_CALM
+            self.recording.trimmed_bytes >= limits::COPIED_BYTES_CALM
                 || (is_disk_only && recorder.overlay.unsaved_chunks() >= limits::DISK_UNSAVED_CHUNKS_DUE)
                 || if is_idle {
                     recorder.overlay.is_large_for_idle_guest()
@@ -277,7 +244,7 @@ impl Running {
                     recorder.overlay.is_large()
                 }
         };
-        self.logging.recording.read(is_large) == Some(true)
+        self.recording.read(is_large) == Some(true)
     }
 
     /// Requests a checkpoint after which the guest stays paused, and returns its ticket.
@@ -298,36 +265,27 @@ impl Running {
     fn checkpoint(&mut self) {
         self.setting_for_checkpoint();
         let extent = self.next_extent();
-        let begun = self.logging.created.elapsed();
-        let mut locked = self.logging.recording.lock();
-        let Some(recorder) = &mut *locked else { return };
-        let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, extent).err();
-        // The cache is full of what clients have changed. Background work refills as much of it as it needs.
         let is_unattended = self.throttle.is_unattended(self.clock.now_ms());
-        if is_unattended && !self.logging.was_unattended {
-            recorder.overlay.shrink_cache(limits::UNATTENDED_CACHED_CHUNKS_MAX);
-        }
-        drop(locked);
-        self.logging.was_unattended = is_unattended;
+        let log = &self.settings.signals.log;
+        let Some(outcome) = self.recording.checkpoint(&mut *self.vm, log, extent, is_unattended) else {
+            return;
+        };
         self.throttle.checkpoint_taken(self.clock.now_ms());
-        self.logging.pace.taken(begun, self.logging.created.elapsed());
+        let error = outcome.err();
         let is_brief = error.as_ref().is_some_and(|error| is_busy(&**error));
-        self.logging.has_failed = error.is_some() && !is_brief;
+        self.recording.has_failed = error.is_some() && !is_brief;
         let failure = error.map(|error| format!("no checkpoint can be taken: {}", error_chain(&*error)));
-        self.note_failure(failure, if is_brief { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY });
+        self.recording.note_failure(
+            &self.settings.signals.log,
+            failure,
+            if is_brief { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY },
+        );
         self.choose_cutter();
-    }
-
-    fn note_failure(&mut self, failure: Option<String>, retry: Duration) {
-        if failure.is_some() {
-            self.logging.pace.failed(self.logging.created.elapsed() + retry);
-        }
-        self.log().meter.lock().failure = failure;
     }
 
     /// Waits for the outcome of the snapshot that is being written, if there is one. Checkpoints continue meanwhile.
     pub(super) fn await_saving(&mut self, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
-        while self.logging.is_saving() {
+        while self.is_saving() {
             if self.is_checkpoint_due() && self.is_logged() {
                 self.checkpoint();
             }
@@ -380,7 +338,7 @@ impl Running {
         self.publish_next(snapshot.seq.saturating_add(1));
         self.setting_for_checkpoint();
         let extent = self.next_extent();
-        let mut locked = self.logging.recording.lock();
+        let mut locked = self.recording.lock();
         let Some(recorder) = &mut *locked else { return Ok(false) };
         let checkpoint = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), extent)?;
         let Some(Checkpoint { timings, disk }) = checkpoint else { return Ok(false) };
@@ -389,12 +347,12 @@ impl Running {
         drop(locked);
         // The log now names this number, so no other state may get it, even if the snapshot fails.
         self.seq = snapshot.seq;
-        self.logging.trimmed_bytes = 0;
+        self.recording.trimmed_bytes = 0;
         self.throttle.checkpoint_taken(self.clock.now_ms());
-        self.logging.has_failed = false;
+        self.recording.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
         let push = BackgroundPush::start(self.settings.store.clone(), request, contents, log)?;
-        self.logging.saving = Some(Saving {
+        self.saving = Some(Saving {
             push,
             started,
             begun_ms,
@@ -409,9 +367,9 @@ impl Running {
 
     /// Returns the outcome of the snapshot that was being written, if there is one within `wait`.
     fn finish_saving(&mut self, wait: Duration, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
-        let mut pushed = self.logging.saving.as_ref()?.push.outcome(wait)?;
+        let mut pushed = self.saving.as_ref()?.push.outcome(wait)?;
         let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, merged, is_outdated, .. } =
-            self.logging.saving.take()?;
+            self.saving.take()?;
         if pushed.as_ref().is_err_and(|error| error.is::<NoParent>()) {
             if self.remainder().is_none() && !self.awaits_parent(begun_ms) {
                 self.stop_logging();
@@ -420,9 +378,9 @@ impl Running {
             pushed = Err(StillFetching { seq: self.seq }.into());
         }
         let outcome = pushed.map(|(push, changes)| {
-            if let Some(recorder) = &mut *self.logging.recording.lock() {
+            if let Some(recorder) = &mut *self.recording.lock() {
                 recorder.overlay.saved(changes);
-                if matches!(self.coverage, Coverage::Disk) {
+                if matches!(self.recording.coverage, Coverage::Disk) {
                     recorder.overlay.shrink_cache(limits::DISK_CACHED_CHUNKS_MAX);
                 }
             }

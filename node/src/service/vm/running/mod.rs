@@ -31,11 +31,11 @@ use sustain_vmdriver::{
 };
 
 use self::collecting::Collecting;
-use self::coverage::{Coverage, WriteBack};
+use self::coverage::WriteBack;
 use self::damage::Damage;
 pub(super) use self::evicting::Evicting;
 use self::leaving::Leaving;
-use self::logging::Logging;
+use self::logging::Saving;
 use self::read_back::ReadBack;
 use self::space::Writing;
 use self::throttling::BootHold;
@@ -52,7 +52,7 @@ use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
 use crate::replica::scrub::ScrubWatch;
-use crate::service::commit::{Failure, Signals, TrialHold};
+use crate::service::commit::{Failure, Recording, Signals, TrialHold};
 use crate::service::types::{ProblemKind, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
@@ -171,13 +171,13 @@ pub(super) struct Running {
     collecting: Collecting,
     /// When to look next for a key change that needs a rebase.
     key_step_ms: u64,
-    logging: Logging,
+    recording: Recording,
+    saving: Option<Saving>,
+    /// Until when the first snapshot after a takeover may wait for the guest.
+    catches_up_until_ms: u64,
     throttle: Throttle,
     cpu: DemandMeter,
     boot_hold: BootHold,
-    coverage: Coverage,
-    /// The period of disk mode in which the guest has synced or booted. In it, no promise rests on the memory.
-    synced_period: Option<u64>,
     leaving: Leaving,
     is_appliance: bool,
     write_back: WriteBack,
@@ -236,12 +236,12 @@ impl Running {
             rebase: None,
             collecting: Collecting::new(),
             key_step_ms: 0,
-            logging: Logging::new(),
+            recording: Recording::new(),
+            saving: None,
+            catches_up_until_ms: 0,
             throttle: Throttle::default(),
             cpu: DemandMeter::default(),
             boot_hold: BootHold::Unneeded,
-            coverage: Coverage::Memory,
-            synced_period: None,
             leaving: Leaving::No,
             is_appliance: false,
             write_back: WriteBack::USUAL,
@@ -340,7 +340,7 @@ impl Running {
     /// Makes a snapshot due at once if the VM is off. A running one takes it at the next tick.
     pub(super) fn refresh(&mut self) {
         self.settings.signals.note_activity();
-        self.logging.outdate();
+        self.outdate_saving();
         if self.activity == Activity::Off {
             self.activity = Activity::OffUnsaved;
             self.pacer.force(self.clock.now_ms());
@@ -381,7 +381,7 @@ impl Running {
 
     /// Whether to take a periodic snapshot now.
     pub(super) fn is_snapshot_due(&mut self, reports: &mut Vec<VmReport>) -> bool {
-        if !self.due_in().is_zero() || self.logging.is_saving() {
+        if !self.due_in().is_zero() || self.is_saving() {
             return false;
         }
         let now_ms = self.observe();
@@ -677,11 +677,8 @@ impl Running {
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let unsaved = if push.continues() {
-            self.logging.recording.read(|recorder| recorder.overlay.changes())
-        } else {
-            None
-        };
+        let unsaved =
+            if push.continues() { self.recording.read(|recorder| recorder.overlay.changes()) } else { None };
         let unsaved = unsaved.unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
@@ -841,8 +838,10 @@ impl Running {
 
     /// Commits a prepared rebase, between two snapshots.
     pub(super) fn finish_rebase(&mut self, reports: &mut Vec<VmReport>) {
-        let rebase = self.rebase.as_mut().filter(|_| !self.logging.is_saving());
-        let Some(outcome) = rebase.and_then(BackgroundRebase::outcome) else { return };
+        if self.is_saving() {
+            return;
+        }
+        let Some(outcome) = self.rebase.as_mut().and_then(BackgroundRebase::outcome) else { return };
         let Some(rebase) = self.rebase.take() else { return };
         if rebase.is_cancelled() {
             let has_old_key = rebase.has_old_key(&self.settings.store, &self.settings.service);

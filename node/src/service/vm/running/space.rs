@@ -122,7 +122,7 @@ impl Running {
         let reserve_bytes = self.settings.store.reserve_bytes();
         let is_attended = now_ms < self.writing.attended_until_ms;
         // A rebase takes over the sealed packs of disk mode as they are.
-        let delta_bytes = if self.coverage.has_cuts() { 0 } else { self.writing.delta_bytes };
+        let delta_bytes = if self.recording.coverage.has_cuts() { 0 } else { self.writing.delta_bytes };
         let owed = Owed { unsaved_bytes, delta_bytes };
         let rooms = self.levels(reserve_bytes).map(|level| level.room(owed, is_attended));
         // Without a majority's room, nothing is committed.
@@ -130,7 +130,7 @@ impl Running {
         let of_peers = self.log().disk.majority_level().map(|level| level.room(unreported, is_attended));
         let room = rooms.chain(of_peers).min().unwrap_or_default();
         self.log().disk.set_room(room);
-        if room.needs_snapshot(unsaved_bytes) && !self.is_failing && !self.logging.is_saving() {
+        if room.needs_snapshot(unsaved_bytes) && !self.is_failing && !self.is_saving() {
             self.pacer.force(now_ms);
         }
     }

@@ -7,9 +7,9 @@ use sustain_failover::throttle::{Decision, Load, Sample, Sampling, ThrottleCause
 use sustain_log::limits::{PAGE_BYTES, UNSAVED_CHUNKS_MAX};
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
-use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits::COPIED_BYTES_MAX;
+use crate::service::commit::Coverage;
 use crate::service::commit::Recorder;
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
@@ -75,7 +75,7 @@ impl Running {
         if !self.takes_checkpoints()
             || self.activity != Activity::On
             || self.stays_paused()
-            || self.coverage.has_cuts()
+            || self.recording.coverage.has_cuts()
         {
             return None;
         }
@@ -92,23 +92,23 @@ impl Running {
     /// Whether further changes would not fit into memory before the snapshot that is being written is stored.
     fn awaits_saving(&self) -> bool {
         let is_large = |recorder: &Recorder| recorder.overlay.unsaved_chunks() >= UNSAVED_CHUNKS_MAX * 3 / 4;
-        self.logging.is_saving() && self.logging.recording.read(is_large) == Some(true)
+        self.is_saving() && self.recording.read(is_large) == Some(true)
     }
 
     /// What awaits replication in disk mode. None unless delaying the guest's writes would help its clients.
     fn write_load(&self) -> Option<WriteLoad> {
-        let is_serving = self.coverage.has_cuts() && self.phase == Phase::Serving;
+        let is_serving = self.recording.coverage.has_cuts() && self.phase == Phase::Serving;
         if !is_serving || !self.takes_checkpoints() || self.log().awaits_first_snapshot() {
             return None;
         }
         let awaits_saving = self.awaits_saving();
         // A cut that is being encoded would be missing from both the backlog and the writes.
-        let recorder = self.logging.recording.lock();
+        let recorder = self.recording.lock();
         Some(WriteLoad {
             backlog: self.log().backlog()?,
             writes: self.log().disk.writes(),
             awaits_saving,
-            sends_memory: matches!(self.coverage, Coverage::Loading { .. }),
+            sends_memory: matches!(self.recording.coverage, Coverage::Loading { .. }),
             has_ranges: self.is_streaming(),
             is_bulk: recorder.as_ref().is_some_and(|recorder| recorder.is_bulk),
         })
@@ -117,10 +117,10 @@ impl Running {
     /// Whether cuts continue after a snapshot that is about to be read from the VM. The guest's writes must stay
     /// limited meanwhile, or they would not fit into the next cut either.
     fn awaits_log_restart(&self) -> bool {
-        self.coverage.has_cuts()
+        self.recording.coverage.has_cuts()
             && self.phase == Phase::Serving
             && !self.is_failing
-            && self.logging.recording.read(|recorder| recorder.log.is_none()) == Some(true)
+            && self.recording.read(|recorder| recorder.log.is_none()) == Some(true)
             && self.log().backlog().is_some()
     }
 
@@ -136,7 +136,7 @@ impl Running {
         self.log().disk.allow(Some(quota));
         if is_cut_due {
             self.log().request_checkpoint();
-            if let Coverage::Loading { portion_bytes, .. } = &mut self.coverage {
+            if let Coverage::Loading { portion_bytes, .. } = &mut self.recording.coverage {
                 *portion_bytes = quota.data_bytes;
             }
         }
@@ -146,10 +146,8 @@ impl Running {
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
     fn sample_memory(&mut self, sampling: Sampling) -> Option<Sample> {
         let sample = self.vm.throttle_control()?.sample(sampling == Sampling::Scan)?;
-        let bytes = self
-            .logging
-            .recording
-            .read(|recorder| recorder.overlay.encoded_bytes(REGION_RAM, sample.pages))?;
+        let bytes =
+            self.recording.read(|recorder| recorder.overlay.encoded_bytes(REGION_RAM, sample.pages))?;
         Some(Sample { encoded_bytes: bytes as u64 * sample.weight, chunks: sample.chunks })
     }
 
