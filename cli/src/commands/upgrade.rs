@@ -11,6 +11,8 @@ use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::target::{Selection, Target};
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Move a store or a cluster to the newest formats
 ///
 /// Store format 2 holds terabytes per service, at a cost that follows what changes. Only chunks that have changed since
@@ -44,6 +46,15 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     let target = selection.target(false)?;
     if !args.restrict.is_empty() && matches!(target, Target::Store(_)) {
         return Err(Failure::new(exit::USAGE, "--restrict needs a running node"));
+    }
+    if let Target::Daemon(client) = &target {
+        // An older daemon would report that all is done, because it does not know what this release adds.
+        let version = client.status()?.version;
+        if version != VERSION {
+            let what = format!("the node runs version {version}, and this program is {VERSION}");
+            return Err(Failure::new(exit::PARTIAL, what)
+                .with_hint("restart every node with this version, and run the command again"));
+        }
     }
     let call = |request: &UpgradeCall| match &target {
         Target::Store(store) => {

@@ -12,7 +12,8 @@ use rustix::process::Signal;
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
 use crate::guest_disk_failover::{add_service, image, instants};
-use crate::support::{Bench, PROGRAM, noise, patch};
+use crate::resource_limits::add_table;
+use crate::support::{Bench, PROGRAM, noise, patch, run_of};
 
 const NODES: usize = 4;
 
@@ -138,6 +139,36 @@ fn a_cluster_is_upgraded_node_by_node_and_one_node_is_downgraded() {
     upgrade.replace(0, &new);
     upgrade.replace(3, &new);
     upgrade.check(3, "all are new");
+}
+
+#[test]
+#[ignore = "needs a released snapctl before 0.4; make test-upgrade runs it"]
+fn one_node_that_is_upgraded_too_early_does_not_split_the_service() {
+    let Upgrade { mut cluster, bench: _bench, counter, .. } = Upgrade::start(&released_snapctl());
+    let refusal = |node, command| {
+        cluster.try_at_with(run_of(PROGRAM.as_ref()), node, &[command]).unwrap_err().to_string()
+    };
+    assert!(refusal(0, "status").contains("stop all nodes"));
+    assert!(refusal(0, "upgrade").contains("version"));
+
+    cluster.wait("a snapshot at node-4", || cluster.at(3, &["log", "counter"])?.get(0).map(drop));
+    cluster.kill(3);
+    add_table(&cluster, 3, "[timing]\nlonely-ms = 5000");
+    cluster.programs[3] = PROGRAM.into();
+    cluster.spawn(3);
+    cluster.wait("node-4 to wait for the others", || {
+        assert_eq!(cluster.ask(3, "/count"), None, "node-4 has become a second primary");
+        cluster.status(3).filter(|status| status.to_string().contains("service take-over"))
+    });
+    let (count, _) = cluster.wait("a count", || cluster.ask(0, "/count"));
+
+    for node in 0..NODES {
+        cluster.signal(node, Signal::TERM);
+        cluster.nodes[node].take().unwrap().wait().unwrap();
+    }
+    cluster.programs.fill(PROGRAM.into());
+    (0..NODES).for_each(|node| cluster.spawn(node as u8));
+    assert_eq!(cluster.wait("the service", || cluster.ask(3, "/peek")), (count, counter));
 }
 
 /// Changes the interval of the service's snapshots in each node's file.

@@ -26,8 +26,8 @@ mod takeover;
 mod tests;
 mod views;
 
-use sustain_proto::Term;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
+use sustain_proto::{NodeId, Term};
 
 pub use conflicts::Divergence;
 pub use idle::IdleBranches;
@@ -81,6 +81,8 @@ pub(crate) struct Branches {
     pub(crate) order: Option<orders::Order>,
     /// The last term that this process has claimed.
     pub(crate) claimed: Option<Term>,
+    /// The members that run, but share no wire version with this node.
+    incompatible: Vec<NodeId>,
 }
 
 impl Machine {
@@ -105,6 +107,11 @@ impl Machine {
         self.config = MachineConfig { peers: std::mem::take(&mut self.config.peers), ..config };
         self.rule = rule;
         self.branches.settings = Some(settings);
+    }
+
+    /// Names the members that run, but share no wire version with this node.
+    pub fn set_incompatible_peers(&mut self, peers: Vec<NodeId>) {
+        self.branches.incompatible = peers;
     }
 
     pub fn set_conditions(&mut self, mut conditions: Conditions) {

@@ -126,14 +126,22 @@ impl Machine {
         self.newest_descendant(&known, snapshot).seq > snapshot.seq
     }
 
-    /// Whether these voters are too few to take over by themselves, because the others may be serving clients.
+    /// Whether these voters must not take over by themselves, because the others may be serving clients.
     pub(crate) fn needs_operator(&self, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
         let is_manual = self.branches.settings.is_some_and(|settings| settings.minority_needs_operator);
-        let Some(last) = self.greatest.filter(|_| is_manual && !self.needs_majority()) else { return false };
+        let Some(last) = self.greatest else { return false };
         // A primary that was on this side all along cannot become a second one.
         let was_here = self.branches.claimed.is_some_and(|claimed| claimed.run() == last.run())
             || (self.stopped_term == Some(last) && ballots.contains_key(&last.node));
-        2 * (ballots.len() + 1) < self.config.peers.len() + 1 && !was_here
+        if was_here || self.needs_majority() {
+            return false;
+        }
+        let incompatible = &self.branches.incompatible;
+        if incompatible.is_empty() {
+            return is_manual && 2 * (ballots.len() + 1) < self.config.peers.len() + 1;
+        }
+        // Those members are known to run, so their side has the primary, or takes over if it may.
+        incompatible.contains(&last.node) || !is_manual || !self.is_majority(ballots.len())
     }
 
     /// Whether there is no primary until an operator orders a takeover or more nodes return.

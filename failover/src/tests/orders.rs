@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::sim::cluster::{Cluster, NODES};
+use super::sim::cluster::{Cluster, NODES, id};
 use crate::branches::OrderOptions;
 use crate::{Input, Timing};
 
@@ -43,6 +43,42 @@ fn a_minority_takes_over_only_on_an_order() {
         assert_eq!(cluster.only_primary(), 4, "seed {seed}");
         assert!(!cluster.machine(3).awaits_operator());
     }
+}
+
+/// The nodes from `first_upgraded` on have a release that cannot talk to the others, among which is the primary.
+#[test]
+fn upgraded_nodes_do_not_take_over_beside_members_of_an_incompatible_release() {
+    for (size, first_upgraded) in [(2, 1), (3, 2), (3, 1)] {
+        for is_cautious in [false, true] {
+            let mut cluster =
+                if is_cautious { Cluster::cautious(1, size) } else { Cluster::of_size(1, size) };
+            cluster.serve(&[0], 6_000);
+            for node in first_upgraded..size {
+                let machine = cluster.nodes[node].machine.as_mut().unwrap();
+                machine.set_incompatible_peers((0..first_upgraded).map(id).collect());
+            }
+            cluster.partition(std::array::from_fn(|node| (node >= first_upgraded).into()));
+            cluster.serve(&[size - 1], Timing::default().lonely_ms + 5_000);
+            assert_eq!(cluster.primaries(), BTreeSet::from([0]), "{size} {first_upgraded} {is_cautious}");
+            assert!(cluster.machine(size - 1).awaits_operator());
+            (0..first_upgraded).for_each(|node| cluster.kill(node));
+            cluster.order(size - 1);
+            cluster.run(4_000);
+            assert_eq!(cluster.only_primary(), size - 1);
+        }
+    }
+}
+
+#[test]
+fn a_cautious_majority_takes_over_beside_a_standby_of_an_incompatible_release() {
+    let mut cluster = Cluster::cautious(1, NODES);
+    for node in 1..4 {
+        cluster.nodes[node].machine.as_mut().unwrap().set_incompatible_peers(vec![id(4)]);
+    }
+    cluster.partition([0, 0, 0, 0, 1]);
+    cluster.kill(0);
+    cluster.run(8_000);
+    assert_eq!(cluster.only_primary(), 1);
 }
 
 #[test]

@@ -162,6 +162,12 @@ impl Cluster {
         peer_status::all(&self.layers)
     }
 
+    /// The peers whose last answer was that they share no wire version with this node.
+    #[must_use]
+    pub fn incompatible_peers(&self) -> Vec<NodeId> {
+        self.layers.net.bans.incompatible_peers()
+    }
+
     /// All removed nodes that this node knows of.
     #[must_use]
     pub fn removed(&self) -> Vec<(NodeId, RemovedNode)> {

@@ -144,6 +144,7 @@ async fn nodes_without_a_common_version_report_the_remedy_until_upgraded() {
         release 0.4 or later";
     until("the newer node's message", || obstacle(&nodes[1]) == words).await;
     until("the older node's message", || obstacle(&nodes[0]).ends_with("upgrade this one")).await;
+    assert_eq!(nodes[1].cluster.incompatible_peers(), [nodes[0].id()]);
     let request = Request::Snapshots { service: service_name("mail") };
     let error = nodes[1].cluster.request(nodes[0].id(), request, TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("upgrade it first"), "{error}");

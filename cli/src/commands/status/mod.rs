@@ -24,6 +24,9 @@ use crate::output::Output;
 use crate::target::Selection;
 use crate::text;
 
+/// The daemons that omit fields without which the status would be wrong.
+const UNSUPPORTED_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+
 /// Show whether each service is safe, and what needs attention
 ///
 /// Starts with one verdict for each service. Each service's last failover, problems, ports, traffic and restore points
@@ -43,6 +46,13 @@ pub(crate) struct StatusArgs {
 pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
     let json = client.get(routes::STATUS.query(&StatusQuery { restore_points: true }).untyped())?;
+    let version = json["version"].as_str().unwrap_or_default();
+    if UNSUPPORTED_VERSIONS.iter().any(|prefix| version.starts_with(prefix)) {
+        let what = format!("the node runs version {version}, whose status this program cannot read");
+        return Err(
+            Failure::new(exit::FAILURE, what).with_hint("stop all nodes, and start them with this version")
+        );
+    }
     let views = if output.is_json() { Vec::new() } else { service::views(&client)? };
     let detail = if args.verbose { Detail::Verbose } else { Detail::Brief };
     let report = Report::new(&json, views, detail)?;
@@ -50,11 +60,10 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
     if !args.check {
         return Ok(exit::SUCCESS);
     }
-    let outdated = || {
-        Failure::new(exit::FAILURE, "the daemon is too old for --check")
-            .with_hint("restart it with this version")
-    };
-    let problems = report.node.problems.ok_or_else(outdated)?;
+    let problems = report
+        .node
+        .problems
+        .ok_or_else(|| Failure::new(exit::FAILURE, "the daemon has reported no list of problems"))?;
     for problem in &problems {
         output.message(&format!("problem: {problem}"));
     }

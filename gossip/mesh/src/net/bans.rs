@@ -19,13 +19,25 @@ const REASON_CHARS_MAX: usize = 200;
 #[derive(Debug, Default)]
 pub struct Bans {
     scores: Mutex<PeerScores>,
-    obstacles: Mutex<BTreeMap<NodeId, String>>,
+    obstacles: Mutex<BTreeMap<NodeId, (Cause, String)>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Ban,
+    Version,
 }
 
 impl Bans {
     /// The known reason why this node and a peer cannot communicate.
     pub fn obstacle(&self, peer: &NodeId) -> Option<String> {
-        self.obstacles.lock().get(peer).cloned()
+        self.obstacles.lock().get(peer).map(|(_, why)| why.clone())
+    }
+
+    /// The peers whose last answer was that they share no wire version with this node.
+    pub fn incompatible_peers(&self) -> Vec<NodeId> {
+        let obstacles = self.obstacles.lock();
+        obstacles.iter().filter(|(_, (cause, _))| *cause == Cause::Version).map(|(peer, _)| *peer).collect()
     }
 
     /// Clears the obstacle, because the peer has responded.
@@ -75,7 +87,7 @@ impl Net {
                 let said: String =
                     String::from_utf8_lossy(&close.reason).chars().take(REASON_CHARS_MAX).collect();
                 let said = said.replace(char::is_control, " ");
-                self.record_obstacle(peer, format!("has temporarily banned this node: {said}"));
+                self.record_obstacle(peer, Cause::Ban, format!("has temporarily banned this node: {said}"));
             }
             Some(ConnectionError::ApplicationClosed(close)) if close.error_code == quic::CLOSE_DUPLICATE => {
                 crate::net::duplicates::refused(self, peer, &close.reason);
@@ -87,14 +99,14 @@ impl Net {
     /// Records the reason for a failed dial, if it is a version mismatch.
     pub(crate) fn unreachable(&self, peer: NodeId, error: &RequestError) {
         if let RequestError::Version { mismatch, .. } = error {
-            self.record_obstacle(peer, mismatch.clone());
+            self.record_obstacle(peer, Cause::Version, mismatch.clone());
         }
     }
 
-    fn record_obstacle(&self, peer: NodeId, why: String) {
+    fn record_obstacle(&self, peer: NodeId, cause: Cause, why: String) {
         let Some(known) = self.peers.get(&peer) else { return };
-        let before = self.bans.obstacles.lock().insert(peer, why.clone());
-        if before.as_ref() != Some(&why) {
+        let before = self.bans.obstacles.lock().insert(peer, (cause, why.clone()));
+        if before.is_none_or(|(_, before)| before != why) {
             tracing::warn!(node = %peer.short(), name = known.name, "the node {why}");
         }
     }

@@ -71,6 +71,7 @@ impl Driver {
     /// Holds the VM's output, so that the machine decides on exact traffic figures. Returns the time.
     pub(super) fn begin_step(&mut self) -> u64 {
         self.close_gate();
+        self.machine.set_incompatible_peers(self.cx.cluster.incompatible_peers());
         self.machine.set_conditions(Conditions {
             has_waiting_client: self.routing.waiting.any() || self.handle.entry().has_waiting(),
             is_disqualified: self.host.disqualification().is_some()
