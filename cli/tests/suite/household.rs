@@ -98,8 +98,17 @@ fn guests_spread_over_survivors_that_each_have_room_for_one() {
 
     let third = counter.add_service("third", &["--memory=512M", "--forward=8082:8080"]);
     assert!(third.contains("lack the memory"), "{third}");
+    // The plan leaves a service out while none of its standbys is ready.
+    counter.until("the standbys of all services", || {
+        let status = counter.admin(0, "/v1/status").ok()?;
+        let services = status["services"].as_array()?;
+        let mut standbys = services.iter().filter_map(|service| service["standbys"].as_array()).flatten();
+        let are_saved = services.iter().all(|service| service["durable_seq"].is_u64());
+        (services.len() == 3 && are_saved && standbys.all(|it| it["obstacle"].is_null())).then_some(())
+    });
     counter.wait_for_all_verdicts("lack the memory");
-    assert!(counter.admin(0, "/v1/doctor").unwrap().to_string().contains("after the loss of node-1"));
+    let doctor = counter.admin(0, "/v1/doctor").unwrap().to_string();
+    assert!(doctor.contains("after the loss of node-1"), "{doctor}");
     counter.expect_refusal(&["drain", "node-1"], "enough memory");
     counter.run(&["service", "delete", "third", "--yes"]);
     counter.wait_for_all_verdicts("is safe");
