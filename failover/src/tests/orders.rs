@@ -53,8 +53,8 @@ fn upgraded_nodes_do_not_take_over_beside_members_of_an_incompatible_release() {
             let mut cluster =
                 if is_cautious { Cluster::cautious(1, size) } else { Cluster::of_size(1, size) };
             cluster.serve(&[0], 6_000);
-            for node in first_upgraded..size {
-                let machine = cluster.nodes[node].machine.as_mut().unwrap();
+            for node in &mut cluster.nodes[first_upgraded..size] {
+                let machine = node.machine.as_mut().unwrap();
                 machine.set_incompatible_peers((0..first_upgraded).map(id).collect());
             }
             cluster.partition(std::array::from_fn(|node| (node >= first_upgraded).into()));
@@ -72,8 +72,8 @@ fn upgraded_nodes_do_not_take_over_beside_members_of_an_incompatible_release() {
 #[test]
 fn a_cautious_majority_takes_over_beside_a_standby_of_an_incompatible_release() {
     let mut cluster = Cluster::cautious(1, NODES);
-    for node in 1..4 {
-        cluster.nodes[node].machine.as_mut().unwrap().set_incompatible_peers(vec![id(4)]);
+    for node in &mut cluster.nodes[1..4] {
+        node.machine.as_mut().unwrap().set_incompatible_peers(vec![id(4)]);
     }
     cluster.partition([0, 0, 0, 0, 1]);
     cluster.kill(0);

@@ -7,9 +7,9 @@
 //!               ▲─────────────────────────────────reports──────┘
 //! ```
 //!
-//! The layers, lowest first: `status` (public reports), `types`, `commit` (the commit path), `proxy`, `vm`, `command`
-//! (the driver's inbox), `handle`, `access` (console and programs in the guest), `control` (operators' requests),
-//! `jobs` and `driver`.
+//! The layers, lowest first: `status` (public reports), `types`, `errand` (commands that sync the guest), `commit` (the
+//! commit path), `proxy`, `vm`, `command` (the driver's inbox), `handle`, `access` (console and programs in the guest),
+//! `control` (operators' requests), `jobs` and `driver`.
 
 pub(crate) mod access;
 mod command;

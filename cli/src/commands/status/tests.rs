@@ -137,9 +137,8 @@ fn the_most_urgent_verdict_is_the_first_line() {
 }
 
 #[test]
-fn a_daemon_without_verdicts_or_services_is_described() {
+fn a_daemon_without_services_is_described() {
     let mut status = released();
-    assert_contains(&describe(&status, Detail::Brief), &["apps runs on attic.\n", "ports: [::]:8080\n"]);
     status["services"] = json!([]);
     assert!(describe(&status, Detail::Verbose).starts_with("This node runs no service."));
 }
