@@ -9,7 +9,8 @@ CARGO_FLAGS ?= --locked
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 
 # With this selection, all targets share the build of `make test`. The workspace gives each crate the same features.
-# The test of dev/tidy uses a dependency of the procedural macros, and cargo builds those differently without it.
+# Cargo builds a dependency of a macro or a build script differently if other code uses it too, so the test of dev/tidy
+# uses each one that only tests would share.
 SHARED := --workspace --test workspace
 BUILD = cargo build $(SHARED) --bin snapctl $(CARGO_FLAGS)
 TEST = PATH=$$PATH:/usr/sbin cargo test $(SHARED) $(CARGO_FLAGS)
@@ -166,6 +167,13 @@ lint: ## Check formatting, lints, lock files and shell scripts
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 	cargo tree -p sustain-cli --edges normal --format '{p} {f}' $(CARGO_FLAGS) \
 		| awk '/sustain-.*testing/ { print "snapctl must not enable the testing feature:", $$0; found = 1 } END { exit found }'
+
+# The libraries that a command of cargo builds.
+LIBRARIES = $(1) --quiet --message-format json | grep -o '[^"]*\.rlib' | sort -u
+
+.PHONY: shared-build
+shared-build: ## Check that the tests use every library that make demo compiles
+	! comm -23 <($(call LIBRARIES,$(BUILD))) <($(call LIBRARIES,$(TEST) --no-run --lib --bins --tests)) | grep .
 
 .PHONY: doctests
 doctests: ## Run the examples in the API documentation

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
+use shlex as _;
 use sustain_tidy::{
     Finding, Source, check_arrows, check_header, check_layers, check_length, check_links, check_logic,
     check_skips, check_unsafety, check_words, is_logic, read_sources, root,
