@@ -62,7 +62,7 @@ bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	$(TARGET_DIR)/release/examples/bench-pause
 
 .PHONY: bench-native
-bench-native: setup release ## Measure disk mode at the host's speed, beside qemu-nbd, Ceph and PostgreSQL (root; SNAPCTL=FILE, PARTS, STEPS, ROUNDS, DATA_MIB, COMPRESSIBLE)
+bench-native: setup release ## Measure disk mode on gigabit links, beside Ceph, qemu-nbd and PostgreSQL (root; SNAPCTL=FILE, and the script's variables)
 	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq \
 		ceph-mon:ceph-mon ceph-osd:ceph-osd ceph-common:rbd
 	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(RELEASE_SNAPCTL) $(GUEST)
