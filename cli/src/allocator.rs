@@ -16,11 +16,15 @@ mod glibc {
     const M_MMAP_THRESHOLD: c_int = -3;
     const M_ARENA_MAX: c_int = -8;
 
-    /// Small allocations come from caches per thread, so a few arenas cause little contention.
-    const ARENAS: c_int = 3;
+    /// Threads take turns at filling a cache, so each arena would grow to hold all of it. Small allocations come from
+    /// caches per thread, and cause no contention.
+    const ARENAS: c_int = 1;
 
-    /// The free top that an arena keeps, and the size from which an allocation is a mapping of its own.
-    const KEPT_BYTES: c_int = 8 << 20;
+    /// The free top that the arena keeps. It holds the buffers of a few cuts, which need not be faulted in again.
+    const KEPT_BYTES: c_int = 32 << 20;
+
+    /// The size from which an allocation is a mapping of its own.
+    const MAPPED_BYTES_MIN: c_int = 8 << 20;
 
     // SAFETY: These are the declarations of malloc.h. Both functions take no pointers, and lock what they change.
     unsafe extern "C" {
@@ -32,7 +36,7 @@ mod glibc {
         // A refused setting leaves the default.
         mallopt(M_ARENA_MAX, ARENAS);
         mallopt(M_TRIM_THRESHOLD, KEPT_BYTES);
-        mallopt(M_MMAP_THRESHOLD, KEPT_BYTES);
+        mallopt(M_MMAP_THRESHOLD, MAPPED_BYTES_MIN);
     }
 
     pub(super) fn release() {
