@@ -375,7 +375,8 @@ test-timed: setup-disks ## Enforce the tight bounds on clients' waits and on rat
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) $(SUITE) --include-ignored --nocapture --test-threads 1 \
 		synchronous::availability::guest_answers synchronous::archive:: voters::witness::the_service \
 		keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
-		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes::
+		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes:: \
+		guest_bulk_data_leaves_the_primary_once
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
 		a_service_is_restored_to_the_state a_service_resumes_after_a_snapshot_fails
 

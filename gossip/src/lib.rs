@@ -37,7 +37,7 @@ pub use error::{ChunkError, GatherError, PurgeError};
 pub use recovery::remote::RemoteSnapshot;
 pub use recovery::report::GatherReport;
 pub use recovery::start::Started;
-pub use replication::driver::reproduction::LogSource;
+pub use replication::driver::reproduction::{InLog, LogSource};
 pub use replication::driver::{BranchView, NewestKept, ReplicationStatus, Retain, SnapshotLevel};
 pub use replication::logic::progress::{ReplicaProgress, ReplicationProgress};
 pub use sustain_mesh::config::tuning::Tuning;

@@ -306,6 +306,16 @@ pub(crate) const REPRODUCED_BYTES: std::ops::RangeInclusive<u64> = 32 << 10..=32
 /// such chunk from a delta takes milliseconds, in which a slow link carries more than the pack has of it.
 pub(crate) const REWRITTEN_BYTES_PER_DIRECTORY_BYTE_MIN: u64 = 32;
 
+/// A link is fast if it carries this much of a pack in this time: 85 Mbit/s. A voter that reproduces scattered writes
+/// manages about as much. The sample exceeds the burst that a shaped link passes at full speed.
+pub(crate) const LINK_SAMPLE_BYTES: u64 = 1 << 20;
+pub(crate) const LINK_SAMPLE_TIME: Duration = Duration::from_millis(100);
+
+/// How long a link counts as fast, and as slow. A sample takes at most 0.2 % of the time of a link that stays slow.
+pub(crate) const FAST_LINK_KEPT: Duration = Duration::from_secs(20);
+pub(crate) const SLOW_LINK_KEPT_MIN: Duration = Duration::from_millis(500);
+pub(crate) const SLOW_LINK_KEPT_MAX: Duration = Duration::from_secs(60);
+
 /// The packs for which a replica remembers that it has tried.
 pub(crate) const REPRODUCTIONS_KEPT: usize = 256;
 

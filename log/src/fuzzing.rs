@@ -28,7 +28,7 @@ use crate::protocol::election::{Election, Plan};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request, decode, encode};
 use crate::protocol::replica::{Record, Replica};
-use crate::protocol::route::{Inbox, Route, ToReplica};
+use crate::protocol::route::{Inbox, Route, RouteLoad, RouteSample, ToReplica};
 use crate::protocol::voters::Member;
 
 const NODES: [NodeId; 2] = [NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
@@ -141,11 +141,11 @@ fn conversation() -> [Vec<u8>; 3] {
 pub fn message_seeds() -> Vec<Vec<u8>> {
     let [requests, replies, _] = conversation();
     let mut route = Route::default();
-    route.committed(0, 1_000);
+    route.committed(0, RouteSample { delay_ms: 1_000, ..RouteSample::default() });
     route.choose(0, NODES.into(), 0);
     let mut routed = Vec::new();
     for request in split(&requests).flat_map(|message| decode(&message[4..])) {
-        let (message, pass) = route.send(NODES[0], request, 0);
+        let (message, pass) = route.send(NODES[0], request, RouteLoad::default());
         routed
             .extend(pass.map(ToReplica::Pass).iter().chain([&message]).flat_map(ToReplica::encode).flatten());
     }

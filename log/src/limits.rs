@@ -92,6 +92,10 @@ pub(crate) const SPARE_SLOTS_MAX: usize = 128;
 /// against: 8 MiB.
 pub(crate) const CACHED_PAGES_MAX: usize = 2_048;
 
+/// On a wide link, a page of a disk's stream counts as this many towards the unsaved chunks. A takeover holds it both
+/// in its entry and decoded, and the snapshot reads all of its chunk.
+pub(crate) const STREAMED_PAGE_WEIGHT: usize = 3;
+
 /// The whole chunks from which a cut begins a pack. Each piece of a pack costs the replicas a further sync.
 pub(crate) const SEALED_CHUNKS_MIN: usize = 4;
 
@@ -166,13 +170,24 @@ pub(crate) const EXCERPT_SKIP_PAGES_MAX: usize = 16;
 
 /// The saved chunks that a voter's replay keeps: 128 MiB. The primary reads a chunk that it lacks from the guest, but a
 /// voter decodes it from many blocks of a delta.
-pub(crate) const MIRROR_CACHED_CHUNKS_MAX: usize = 2 * CACHED_CHUNKS_MAX;
+pub const MIRROR_CACHED_CHUNKS_MAX: usize = 2 * CACHED_CHUNKS_MAX;
 
 /// The chunks beyond which a voter gives up a replay, and downloads the snapshots instead: 768 MiB.
 pub(crate) const MIRRORED_CHUNKS_MAX: usize = 3 * UNSAVED_CHUNKS_MAX;
 
-/// The largest batch of entries that the voters pass on.
-pub(crate) const PASSED_BYTES_MAX: usize = 4 << 20;
+/// The largest batch of entries that the voters pass on. It exceeds half of the largest window.
+pub(crate) const PASSED_BYTES_MAX: usize = 8 << 20;
+
+/// The uncommitted data from which entries take a route on a wide link: 0.5 ms at 1 Gbit/s.
+pub(crate) const ROUTED_BYTES_MIN: u64 = 64 << 10;
+
+/// Such a route begins when no voter has lagged by more than the first of these sizes while the second was committed.
+/// The slowest then has three quarters of the fastest one's rate.
+pub(crate) const LEVEL_LAG_BYTES_MAX: usize = 6 << 20;
+pub(crate) const LEVEL_BYTES_MIN: u64 = 24 << 20;
+
+/// The time without bulk data after which the voters must show that again.
+pub(crate) const LEVEL_MS: u64 = 60_000;
 
 /// The passed entries that a node keeps until their primaries name them, and for how long.
 pub(crate) const INBOX_BYTES_MAX: usize = 16 << 20;
@@ -180,6 +195,9 @@ pub(crate) const INBOX_MS: u64 = 10_000;
 
 /// How long a voter waits for a passed entry, beyond the time that the entry should need.
 pub(crate) const PASS_MARGIN_MS: u64 = 400;
+
+/// The same on a wide link, whose queues are short.
+pub(crate) const WIDE_PASS_MARGIN_MS: u64 = 100;
 
 /// The delay of commits from which the uplink counts as narrow, and for how long it then does.
 pub(crate) const NARROW_DELAY_MS: u64 = 25;

@@ -155,6 +155,13 @@ pub(crate) const REBASE_AFTER_CREATED: u32 = 200;
 /// What a rebase costs besides the data that it writes, such as syncs and messages, as a number of bytes. A guess.
 pub(crate) const REBASE_FIXED_BYTES: u64 = 256 << 10;
 
+/// The unchanged parts of changed chunks from which a rebase is costly, because it writes them again.
+pub(crate) const REBASE_COSTLY_BYTES: u64 = 256 << 20;
+
+/// How long a rebase pauses unless the VM's thread says again that the guest is busy, and how often it looks.
+pub(crate) const REBASE_YIELD: Duration = Duration::from_millis(250);
+pub(crate) const REBASE_YIELD_POLL: Duration = Duration::from_millis(20);
+
 /// The least time between two measurements of a generation, which visit all of its snapshots.
 pub(crate) const REBASE_LOOK_MS: u64 = 1_000;
 
@@ -495,6 +502,15 @@ pub(crate) const DISK_CACHED_CHUNKS_MAX: usize = 256;
 /// The changed chunks that make a snapshot due in disk mode: 32 MiB. A voter holds them in memory to reproduce it.
 pub(crate) const DISK_UNSAVED_CHUNKS_DUE: usize = 512;
 
+/// A service shares the node's memory budget once its log has grown by this much in this time, and for this long. A
+/// link of 20 Mbit/s carries at most one such service.
+pub(crate) const BUSY_LOG_BYTES: u64 = 4 << 20;
+pub(crate) const BUSY_LOG_PERIOD_MS: u64 = 2_000;
+pub(crate) const BUSY_LOG_KEPT_MS: u64 = 30_000;
+
+/// The most parts of that budget. A smaller part would not hold one cut.
+pub(crate) const MEMORY_SHARERS_MAX: usize = 8;
+
 /// The address space that is reserved for a message of a log before its bytes arrive. It suffices for a cut.
 pub(crate) const LOG_BODY_RESERVED_BYTES: usize = 7 << 20;
 
@@ -558,7 +574,7 @@ pub(crate) const PASSES_QUEUED_MAX: usize = 32;
 /// The time after which the stream of a hop is closed if it is unused or stalled.
 pub(crate) const PASS_STREAM_IDLE: Duration = Duration::from_secs(120);
 
-/// The window of commits from which every voter gets its entries directly: about 100 Mbit/s.
+/// The window of commits from which a link is wide, so that small entries need no route: about 100 Mbit/s.
 pub(crate) const WIDE_WINDOW_BYTES: u64 = 3 << 20;
 
 /// The snapshots of one service that an archive's rules may keep. Each upload reads all their manifests.

@@ -114,7 +114,7 @@ impl Snapshot {
         entries.iter().try_for_each(|entry| overlay.replay(entry, self))?;
         let mut chunks = Chunks::new();
         for (name, region) in overlay.changes().regions {
-            for position in region.positions_from(0) {
+            for position in region.positions() {
                 chunks.insert((name.clone(), position), region.chunk(position).unwrap().to_vec());
             }
         }

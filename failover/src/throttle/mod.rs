@@ -374,6 +374,11 @@ impl Throttle {
         self.shown.is_none_or(|(_, at_ms)| now_ms >= at_ms + CALM_MS)
     }
 
+    /// Whether the guest has had a burst of changes a moment ago.
+    pub fn is_busy(&self, now_ms: u64) -> bool {
+        self.busy_ms.is_some_and(|at_ms| now_ms < at_ms + BUSY_RECENT_MS)
+    }
+
     /// Returns the time for which the guest was slowed down since the last call.
     pub fn take_throttled_ms(&mut self) -> u64 {
         std::mem::take(&mut self.unreported_ms)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sustain_proto::DiskChange;
+use sustain_proto::limits::DELTA_CHUNKS_MAX;
 
 use super::{Backlog, Decision, NOTICEABLE_MS, Throttle, ThrottleCause};
 use crate::limits::{
@@ -93,23 +94,41 @@ pub struct WriteLoad {
     pub has_ranges: bool,
     /// Recent cuts have sealed whole chunks.
     pub is_bulk: bool,
+    /// The chunks of the newest delta while a rebase runs that must rewrite many of them, and otherwise 0.
+    pub rebasing_chunks: u64,
+    /// The busy services that share the voters' memory. Zero counts as one.
+    pub sharers: u64,
 }
 
 impl Throttle {
     /// Returns what the guest may write, and whether a cut is due. It takes the place of [`Throttle::decide`].
     pub fn decide_writes(&mut self, now_ms: u64, load: WriteLoad) -> (WriteQuota, bool) {
-        let WriteLoad { backlog, writes, awaits_saving, sends_memory, has_ranges, is_bulk } = load;
+        let WriteLoad {
+            backlog,
+            writes,
+            awaits_saving,
+            sends_memory,
+            has_ranges,
+            is_bulk,
+            rebasing_chunks,
+            sharers,
+        } = load;
         self.count_throttled_time(now_ms);
         self.decision = Decision::default();
         self.suspended_ms = None;
         let zero_bytes = if has_ranges { ZERO_RANGES_BYTES_MAX } else { ZERO_BYTES_MAX };
-        let copied_bytes_max = if sends_memory { COPIED_BYTES_MAX } else { DISK_COPIED_BYTES_MAX };
+        let copied_bytes_max =
+            if sends_memory { COPIED_BYTES_MAX } else { DISK_COPIED_BYTES_MAX / sharers.max(1) };
         // Snapshots do not compete with sealed chunks for the link, so only the pause limits them in the logs.
         let tail_bytes = if is_bulk { backlog.tail_bytes } else { 0 };
         let is_full =
             awaits_saving || backlog.copied_bytes >= copied_bytes_max || tail_bytes >= TAIL_BYTES_FULL;
-        let pause =
-            pause_at(backlog.copied_bytes, copied_bytes_max).max(pause_at(tail_bytes, TAIL_BYTES_FULL));
+        // Writes fill a delta faster than a rebase rewrites the chunks of scattered ones. The snapshot that finds the delta
+        // full must write a base itself, and all writes would wait for that.
+        let delta_chunks = rebasing_chunks.min(DELTA_CHUNKS_MAX / 32 * 31);
+        let pause = pause_at(backlog.copied_bytes, copied_bytes_max)
+            .max(pause_at(tail_bytes, TAIL_BYTES_FULL))
+            .max(pause_at(delta_chunks.saturating_sub(DELTA_CHUNKS_MAX / 2), DELTA_CHUNKS_MAX / 2));
         let bytes_max = if is_bulk && pause.is_zero() { BULK_BYTES_MAX } else { DATA_BYTES_MAX };
         let portion_bytes = (backlog.allowed_bytes() / 2).min(bytes_max);
         let quota = if is_full {
@@ -190,6 +209,34 @@ mod tests {
             saving_bytes = load.backlog.copied_bytes;
         }
         assert!(saving_bytes > DISK_COPIED_BYTES_MAX / 8);
+    }
+
+    fn quota_of(mut load: WriteLoad) -> WriteQuota {
+        load.backlog.window_bytes = 4 << 20;
+        Throttle::default().decide_writes(0, load).0
+    }
+
+    #[test]
+    fn writes_slow_down_before_they_fill_the_delta_that_a_rebase_is_ending() {
+        for is_bulk in [false, true] {
+            let pause = |sixteenths| {
+                let rebasing_chunks = DELTA_CHUNKS_MAX / 16 * sixteenths;
+                quota_of(WriteLoad { rebasing_chunks, is_bulk, ..WriteLoad::default() }).pause
+            };
+            assert_eq!(pause(12), Duration::ZERO);
+            assert!(pause(13) > Duration::ZERO);
+            assert!(pause(15) > pause(13));
+            assert!(pause(32) < Duration::from_millis(50));
+        }
+    }
+
+    #[test]
+    fn busy_services_divide_what_the_voters_may_have_to_hold() {
+        let backlog = Backlog { copied_bytes: DISK_COPIED_BYTES_MAX / 4, ..Backlog::default() };
+        let data_bytes =
+            |sharers| quota_of(WriteLoad { backlog, sharers, ..WriteLoad::default() }).data_bytes;
+        assert!(data_bytes(1) > 0);
+        assert_eq!(data_bytes(4), 0);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::replication::driver::reproduction::LogSource;
 
 impl Cluster {
     /// Lets replication reproduce packs from this node's logs. Only the first call has an effect.
-    pub fn reproduce_from(&self, source: LogSource) {
+    pub fn reproduce_from(&self, source: Box<dyn LogSource>) {
         self.layers.replication.reproducer.log.get_or_init(|| source);
     }
 

@@ -153,6 +153,12 @@ impl Capture {
         capture
     }
 
+    /// The chunks that it changes for the first time since the last snapshot.
+    #[must_use]
+    pub const fn added_chunks(&self) -> usize {
+        self.added
+    }
+
     /// Takes a region's changes from a stream of writes: first the `zeroed` ranges of pages, and then `pages`. If the
     /// overlay allows copies, each zeroed page counts like a written one.
     pub fn add_writes(
@@ -200,7 +206,7 @@ impl Capture {
             region.pages.keys().copied().chain(edges).map(|page| page / CHUNK_PAGES).collect();
         chunks.sort_unstable();
         chunks.dedup();
-        self.added += chunks.iter().filter(|position| !known.streamed.contains_key(position)).count();
+        self.added += chunks.iter().filter(|position| !known.streamed.has(**position)).count();
         if self.added + overlay.unsaved_chunks() > UNSAVED_CHUNKS_MAX {
             return Err(CaptureError::NeedsSnapshot);
         }

@@ -120,6 +120,8 @@ struct PageEncoder<'a> {
     index: Option<&'a mut PageIndex>,
     /// The number of the checkpoint.
     checkpoint: u64,
+    /// See [`Overlay::count_pages`].
+    counts_pages: bool,
     /// Pages are encoded in place, because filling a second buffer takes as long as compressing it.
     buffer: Vec<u8>,
     /// The parts of the buffer that the checkpoint stores.
@@ -244,7 +246,11 @@ impl PageEncoder<'_> {
                 chunk.changed = self.checkpoint;
                 page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page)
             } else {
-                region.streamed.insert(position, self.checkpoint);
+                if self.counts_pages {
+                    region.streamed.add_page(page, self.checkpoint);
+                } else {
+                    region.streamed.add_chunk(position, self.checkpoint);
+                }
                 region.pages.change(page)
             };
             let is_xored = is_known && is_similar(kept, new);
@@ -295,6 +301,7 @@ fn compress(lists: &[u8], buffer: &[u8], parts: &[Range<usize>], is_bulk: bool) 
 /// Gives a region a new size. All of its remaining chunks are in the overlay.
 pub(super) fn resize(region: &mut RegionState, bytes: u64, checkpoint: u64) {
     (region.bytes, region.resized) = (bytes, checkpoint);
+    region.loose = None;
     region.chunks.retain(|position, _| *position < bytes.div_ceil(CHUNK));
     region.chunks.values_mut().for_each(|chunk| chunk.changed = checkpoint);
 }
@@ -356,7 +363,7 @@ impl Overlay {
                     zero_run(chunk, run, self.count);
                 } else if run.end - run.start < CHUNK_PAGES {
                     // A replay must load this chunk.
-                    region.streamed.insert(position, self.count);
+                    region.streamed.add_chunk(position, self.count);
                 }
             }
         }
@@ -407,6 +414,7 @@ impl Overlay {
         let mut encoder = PageEncoder {
             index: self.index.as_mut(),
             checkpoint: self.count,
+            counts_pages: self.counts_pages,
             buffer: capture.buffer,
             stored: Vec::new(),
             literal: Vec::new(),

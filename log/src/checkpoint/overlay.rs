@@ -4,7 +4,8 @@
 //! log's tail and lays them over the restored snapshot.
 //!
 //! The writes that a primary takes from a disk's stream are an exception. The overlay only counts their chunks and
-//! caches some pages, and the snapshot reads them from the disk.
+//! caches some pages, and the snapshot reads them from the disk. A takeover keeps such writes as
+//! [loose pages](super::loose).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,9 +16,11 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, Region, RegionName};
 use sustain_store::RegionSource;
 
+use super::loose::LoosePages;
 use super::page_cache::PageCache;
 use super::page_index::PageIndex;
 use super::sealed::Deferred;
+use super::streamed::Streamed;
 use super::zeroed::is_zero_chunk;
 use crate::entry::{Hash, hash_of};
 use crate::limits::{
@@ -42,8 +45,11 @@ pub(super) struct RegionState {
     pub(super) resized: u64,
     /// Streamed pages that lie in none of the chunks.
     pub(super) pages: PageCache,
-    /// The unsaved chunks of all such pages, each with the number of the checkpoint that last changed it.
-    pub(super) streamed: BTreeMap<u64, u64>,
+    /// The unsaved changes of all such pages.
+    pub(super) streamed: Streamed,
+    /// The unsaved pages that a replay has kept without their chunks. Later checkpoints leave them as they are, so one
+    /// of the chunks, or the disk, takes precedence.
+    pub(super) loose: Option<Arc<LoosePages>>,
     /// The unsaved sealed chunks that a replay has not decoded. None of them is among the chunks.
     pub(super) deferred: BTreeMap<u64, Deferred>,
 }
@@ -76,6 +82,8 @@ pub struct Overlay {
     pub(super) index: Option<PageIndex>,
     /// The size of the pages that the last checkpoint has copied, and the weight of the ranges that it has zeroed.
     pub(crate) copied_bytes: usize,
+    /// Streamed pages count as pages, and not with their whole chunks.
+    pub(super) counts_pages: bool,
 }
 
 /// What a snapshot must store besides its parent's contents. It shares the overlay's chunks until they change.
@@ -92,6 +100,7 @@ pub struct ChangedRegion {
     bytes: u64,
     is_resized: bool,
     chunks: BTreeMap<u64, Arc<Vec<u8>>>,
+    loose: Option<Arc<LoosePages>>,
 }
 
 impl Overlay {
@@ -111,7 +120,13 @@ impl Overlay {
             cached_chunks_max: CACHED_CHUNKS_MAX,
             index: None,
             copied_bytes: 0,
+            counts_pages: false,
         }
+    }
+
+    /// Sets whether the next streamed pages count by themselves, because the voters need not hold their chunks.
+    pub const fn count_pages(&mut self, counts_pages: bool) {
+        self.counts_pages = counts_pages;
     }
 
     /// Sets whether checkpoints may have log format 2. No capture may be in progress.
@@ -130,10 +145,10 @@ impl Overlay {
         self.regions.values().flat_map(|region| region.chunks.values())
     }
 
-    /// The changed chunks that take memory in a replay, which those that a range has covered do not.
+    /// The memory that the changes take in a replay, in chunks. Those that a range has covered take none.
     #[must_use]
     pub fn unsaved_chunks(&self) -> usize {
-        let streamed: usize = self.regions.values().map(|region| region.streamed.len()).sum();
+        let streamed: usize = self.regions.values().map(|region| region.streamed.weight()).sum();
         streamed
             + self.chunks().filter(|chunk| self.is_unsaved(chunk) && !is_zero_chunk(&chunk.bytes)).count()
     }
@@ -154,6 +169,12 @@ impl Overlay {
         self.tail_bytes >= TAIL_BYTES_DUE || self.unsaved_chunks() >= UNSAVED_CHUNKS_DUE
     }
 
+    /// The size of the entries since the last snapshot, with what their replay copies.
+    #[must_use]
+    pub const fn tail_bytes(&self) -> usize {
+        self.tail_bytes
+    }
+
     /// Whether a snapshot of an idle guest is due. Its background work keeps changing a few bytes of the same chunks.
     #[must_use]
     pub fn is_large_for_idle_guest(&self) -> bool {
@@ -166,7 +187,8 @@ impl Overlay {
         let changed = |region: &RegionState| {
             let unsaved = region.chunks.iter().filter(|(_, chunk)| self.is_unsaved(chunk));
             let chunks = unsaved.map(|(at, chunk)| (*at, chunk.bytes.clone())).collect();
-            ChangedRegion { bytes: region.bytes, is_resized: region.resized > self.saved, chunks }
+            let is_resized = region.resized > self.saved;
+            ChangedRegion { bytes: region.bytes, is_resized, chunks, loose: region.loose.clone() }
         };
         let regions = self.regions.iter().map(|(name, region)| (name.clone(), changed(region))).collect();
         Changes { regions, checkpoint: self.count }
@@ -181,7 +203,8 @@ impl Overlay {
     pub(super) fn saved_up_to(&mut self, checkpoint: u64) {
         self.saved = self.saved.max(checkpoint);
         for region in self.regions.values_mut() {
-            region.streamed.retain(|_, changed| *changed > self.saved);
+            region.streamed.saved_up_to(self.saved);
+            region.loose.take_if(|loose| loose.changed <= self.saved);
             region.deferred.retain(|_, deferred| deferred.changed > self.saved);
         }
         self.shrink_cache(self.cached_chunks_max);
@@ -205,22 +228,40 @@ impl ChangedRegion {
         self.is_resized
     }
 
-    /// The changed chunk at this position.
+    /// The chunk at this position, if all of it is here.
     #[must_use]
     pub fn chunk(&self, position: u64) -> Option<&[u8]> {
         let bytes = self.bytes.saturating_sub(position.saturating_mul(CHUNK)).min(CHUNK);
         self.chunks.get(&position).map(|chunk| &chunk[..bytes as usize])
     }
 
-    /// The positions of the changed chunks, from this one on.
-    pub fn positions_from(&self, position: u64) -> impl Iterator<Item = u64> {
-        self.chunks.range(position..).map(|(position, _)| *position)
+    /// Changes the parent's chunk at a position of which only some pages are here.
+    pub fn lay_over(&self, position: u64, chunk: &mut [u8]) {
+        if let Some(loose) = &self.loose {
+            loose.lay_over(position * CHUNK, chunk);
+        }
+    }
+
+    fn loose_positions_from(&self, position: u64) -> impl Iterator<Item = u64> {
+        self.loose.iter().flat_map(move |loose| loose.positions_from(position))
+    }
+
+    /// The position of the first changed chunk from this one on.
+    #[must_use]
+    pub fn next_position(&self, position: u64) -> Option<u64> {
+        let whole = self.chunks.range(position..).next().map(|(position, _)| *position);
+        whole.into_iter().chain(self.loose_positions_from(position).next()).min()
+    }
+
+    /// The positions of the changed chunks.
+    pub fn positions(&self) -> impl Iterator<Item = u64> {
+        std::iter::successors(self.next_position(0), |position| self.next_position(position + 1))
     }
 
     /// The bytes of the changed chunks.
     #[must_use]
     pub fn ranges(&self) -> Vec<Range<u64>> {
-        self.positions_from(0).map(|at| at * CHUNK..self.bytes.min((at + 1) * CHUNK)).collect()
+        self.positions().map(|at| at * CHUNK..self.bytes.min((at + 1) * CHUNK)).collect()
     }
 }
 
@@ -231,13 +272,19 @@ impl RegionSource for ChangedRegion {
 
     fn read_at(&self, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
         while !buffer.is_empty() {
-            let chunk = self.chunk(offset / CHUNK).and_then(|chunk| chunk.get((offset % CHUNK) as usize..));
-            let chunk = chunk.filter(|chunk| !chunk.is_empty());
-            let chunk =
-                chunk.ok_or_else(|| io::Error::other(format!("byte {offset} is in no checkpoint")))?;
-            let (part, rest) = buffer.split_at_mut(buffer.len().min(chunk.len()));
-            part.copy_from_slice(&chunk[..part.len()]);
-            (offset, buffer) = (offset + part.len() as u64, rest);
+            let position = offset / CHUNK;
+            let within = (offset % CHUNK) as usize;
+            let (part, rest) = buffer.split_at_mut(buffer.len().min(CHUNK_BYTES - within));
+            let is_inside = offset + part.len() as u64 <= self.bytes;
+            match (self.chunks.get(&position), &self.loose) {
+                (Some(chunk), _) if is_inside => part.copy_from_slice(&chunk[within..][..part.len()]),
+                (None, Some(loose)) if is_inside && self.next_position(position) == Some(position) => {
+                    loose.read_at(offset, part)?;
+                }
+                _ => return Err(io::Error::other(format!("byte {offset} is in no checkpoint"))),
+            }
+            offset += part.len() as u64;
+            buffer = rest;
         }
         Ok(())
     }

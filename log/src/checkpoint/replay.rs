@@ -12,6 +12,7 @@ use super::capture::{CHUNK_PAGES, PAGE, split_at_chunks};
 use super::codec::{CONTEXT, CheckpointKey, Table, TableRegion, is_source, page_of, resize, xor, zero_run};
 use super::copies::Copies;
 use super::excerpts::{Excerpts, Framing, uncovered};
+use super::loose::{LoosePages, SharedRegion};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::Place;
 use super::sealed::{Deferred, Placement, Placements};
@@ -27,6 +28,14 @@ pub trait Base {
     /// # Errors
     /// If it is unavailable.
     fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()>;
+
+    /// Opens a region of the snapshot, if the overlay may keep that open, and hold pages of it without their chunks.
+    ///
+    /// # Errors
+    /// If it is unavailable.
+    fn share(&mut self, _region: &RegionName) -> io::Result<Option<SharedRegion>> {
+        Ok(None)
+    }
 
     /// The key with this id, if this node has it.
     fn key(&mut self, id: KeyId) -> Option<&CheckpointKey>;
@@ -193,10 +202,11 @@ impl Overlay {
                     let source = &self.read_source(part.source, base)?[part.source_offset..];
                     new[part.range.clone()].copy_from_slice(&source[..part.range.len()]);
                 }
-                let chunk = load(region_named(&mut self.regions, name)?, name, page / CHUNK_PAGES, base)?;
-                chunk.changed = self.count;
-                let target = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
-                if code % 2 == 1 {
+                let is_xored = code % 2 == 1;
+                let region = region_named(&mut self.regions, name)?;
+                let target =
+                    change_page(region, name, PageChange { page, is_xored, checkpoint: self.count }, base)?;
+                if is_xored {
                     uncovered(&covered).for_each(|part| xor(&mut new[part.clone()], &target[part]));
                 }
                 target.copy_from_slice(new);
@@ -226,7 +236,7 @@ impl Overlay {
             for run in split_at_chunks(range.pages()) {
                 let position = run.start / CHUNK_PAGES;
                 if run.end - run.start == CHUNK_PAGES {
-                    region.deferred.remove(&position);
+                    forget(region, position);
                     region.chunks.insert(position, Chunk { bytes: zero_chunk(), changed: self.count });
                 } else {
                     zero_run(load(region, name, position, base)?, run, self.count);
@@ -244,7 +254,7 @@ impl Overlay {
                 .ok_or(ReplayError::Invalid("a sealed chunk is beyond its region"))?;
             let deferred =
                 Deferred { entry: carried.entry.clone(), key: carried.key, chunk, changed: self.count };
-            region.chunks.remove(&position);
+            forget(region, position);
             region.deferred.insert(position, deferred);
             if carried.opening == Opening::Always {
                 load(region, name, position, base)?;
@@ -280,6 +290,43 @@ fn open(deferred: &Deferred, base: &mut dyn Base) -> Result<Chunk, ReplayError> 
     Ok(Chunk { bytes: Arc::new(bytes), changed: deferred.changed })
 }
 
+/// Drops all that the overlay has of a chunk that is replaced.
+fn forget(region: &mut RegionState, position: u64) {
+    region.chunks.remove(&position);
+    region.deferred.remove(&position);
+    if let Some(loose) = &mut region.loose {
+        Arc::make_mut(loose).forget(position);
+    }
+}
+
+struct PageChange {
+    page: u64,
+    /// The change needs the page's present contents.
+    is_xored: bool,
+    checkpoint: u64,
+}
+
+/// Returns the overlay's page for a change. Its chunk is loaded, unless the page can be kept loose.
+fn change_page<'a>(
+    region: &'a mut RegionState,
+    name: &RegionName,
+    PageChange { page, is_xored, checkpoint }: PageChange,
+    base: &mut dyn Base,
+) -> Result<&'a mut [u8], ReplayError> {
+    let position = page / CHUNK_PAGES;
+    let has_chunk = region.chunks.contains_key(&position) || region.deferred.contains_key(&position);
+    if !has_chunk && region.loose.is_none() {
+        region.loose = base.share(name)?.map(|snapshot| Arc::new(LoosePages::new(snapshot)));
+    }
+    if has_chunk || region.loose.is_none() {
+        let chunk = load(region, name, position, base)?;
+        chunk.changed = checkpoint;
+        return Ok(page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page));
+    }
+    let loose = region.loose.as_mut().ok_or(ReplayError::Invalid("a page has no place"))?;
+    Ok(Arc::make_mut(loose).change(page, is_xored, checkpoint)?)
+}
+
 /// The overlay's chunk, which is read from the snapshot or from its sealed block at its first change.
 fn load<'a>(
     region: &'a mut RegionState,
@@ -297,7 +344,15 @@ fn load<'a>(
             if position < region.bytes.div_ceil(CHUNK) {
                 base.read_chunk(name, position, &mut bytes)?;
             }
-            place.insert(Chunk { bytes: Arc::new(bytes), changed: 0 })
+            let mut changed = 0;
+            if let Some(loose) = &mut region.loose
+                && loose.positions_from(position).next() == Some(position)
+            {
+                loose.lay_over(position * CHUNK, &mut bytes);
+                changed = loose.changed;
+                Arc::make_mut(loose).forget(position);
+            }
+            place.insert(Chunk { bytes: Arc::new(bytes), changed })
         }
     })
 }

@@ -144,7 +144,7 @@ impl Sealer {
                 for page in position * CHUNK_PAGES..(position + 1) * CHUNK_PAGES {
                     captured.pages.remove(&page);
                 }
-                known.streamed.insert(position, overlay.count);
+                known.streamed.add_chunk(position, overlay.count);
                 known.pages.note_sealed(position);
                 placements.0.push(Placement { region, position, chunk });
             }

@@ -1,4 +1,5 @@
-//! Logic: sends each entry through a narrow uplink once, along a *route* of voters that pass it on.
+//! Logic: sends entries through the primary's uplink once, along a *route* of voters that pass them on. Behind a narrow
+//! uplink the route carries all entries, and on a wide one only bulk data.
 //!
 //! ```text
 //! primary ── Pass: entries ──▶ voter ── Pass: entries ──▶ voter
@@ -15,8 +16,9 @@ use sustain_proto::{NodeId, Term, bounded};
 use super::messages::{MessageError, Request, decode, encode};
 use crate::entry::{Entry, Hash};
 use crate::limits::{
-    BATCH_ENTRIES_MAX, CARRIER_REST_MS, CARRIER_REST_MS_MAX, INBOX_BYTES_MAX, INBOX_MS, NARROW_DELAY_MS,
-    NARROW_MS, PASS_MARGIN_MS, PASSED_BYTES_MAX, VOTERS_MAX,
+    BATCH_ENTRIES_MAX, CARRIER_REST_MS, CARRIER_REST_MS_MAX, INBOX_BYTES_MAX, INBOX_MS, LEVEL_BYTES_MIN,
+    LEVEL_MS, NARROW_DELAY_MS, NARROW_MS, PASS_MARGIN_MS, PASSED_BYTES_MAX, ROUTED_BYTES_MIN, VOTERS_MAX,
+    WIDE_PASS_MARGIN_MS,
 };
 
 /// The first bytes of the messages of wire version 6. That of a [`Request`] is the number of its variant.
@@ -141,6 +143,28 @@ struct Rest {
     length_ms: u64,
 }
 
+/// What the commit of one entry shows about the links.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RouteSample {
+    /// How long the entry has waited for its commit.
+    pub delay_ms: u64,
+    /// Its size.
+    pub bytes: u64,
+    /// The quorum commits so much in that time that the delay comes from bulk data, and not from a narrow uplink.
+    pub is_wide: bool,
+    /// See [`Leader::are_voters_level`](crate::Leader::are_voters_level).
+    pub are_voters_level: bool,
+}
+
+/// The uncommitted entries.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RouteLoad {
+    /// Their size.
+    pub bytes: u64,
+    /// The time that they need from one node to the next.
+    pub hop_ms: u64,
+}
+
 /// A primary's route.
 #[derive(Debug, Default)]
 pub struct Route {
@@ -155,15 +179,39 @@ pub struct Route {
     /// Eight times the moving average of the commits' delay.
     delays_ms: u64,
     narrow_until_ms: u64,
+    /// As of the last commit.
+    is_wide: bool,
+    /// As of the last choice.
+    is_narrow: bool,
+    /// The bulk data that all voters have received directly and equally fast. A voter with a slower link would limit
+    /// the rate as the first of a route.
+    level_bytes: u64,
+    level_until_ms: u64,
 }
 
 impl Route {
-    /// Records how long an entry has waited for its commit. A route is used only while commits are slow.
-    pub const fn committed(&mut self, now_ms: u64, delay_ms: u64) {
+    /// Records the commit of an entry.
+    pub const fn committed(&mut self, now_ms: u64, sample: RouteSample) {
+        self.is_wide = sample.is_wide;
+        let delay_ms = if sample.is_wide { 0 } else { sample.delay_ms };
         self.delays_ms = self.delays_ms - self.delays_ms / 8 + delay_ms;
         if self.delays_ms >= 8 * NARROW_DELAY_MS {
             self.narrow_until_ms = now_ms + NARROW_MS;
         }
+        if sample.bytes < ROUTED_BYTES_MIN {
+            return;
+        }
+        self.level_until_ms = now_ms + LEVEL_MS;
+        // On a route, the later voters always lag.
+        if self.voters.is_empty() {
+            self.level_bytes = if sample.are_voters_level { self.level_bytes + sample.bytes } else { 0 };
+        }
+    }
+
+    /// Whether commits were slow at the last choice, although they carried little.
+    #[must_use]
+    pub const fn is_narrow(&self) -> bool {
+        self.is_narrow
     }
 
     /// Chooses the route for the entries after `last_index`. `voters` are the other voters that keep up, nearest first.
@@ -174,8 +222,13 @@ impl Route {
             self.spared.is_some_and(|(spared, until_ms)| spared == *node && now_ms < until_ms)
         };
         voters.sort_by_key(|node| (is_resting(node), is_spared(node)));
-        let is_narrow = self.delays_ms >= 8 * NARROW_DELAY_MS || now_ms < self.narrow_until_ms;
-        if !is_narrow || voters.len() < 2 || is_resting(&voters[0]) {
+        let is_slow = self.delays_ms >= 8 * NARROW_DELAY_MS || now_ms < self.narrow_until_ms;
+        self.is_narrow = is_slow && !self.is_wide;
+        if now_ms >= self.level_until_ms || voters.len() < 2 {
+            self.level_bytes = 0;
+        }
+        let is_useful = self.is_narrow || self.level_bytes >= LEVEL_BYTES_MIN;
+        if !is_useful || voters.len() < 2 || is_resting(&voters[0]) {
             voters.clear();
         }
         let has_other_voters =
@@ -200,12 +253,12 @@ impl Route {
             let length_ms = self.rests.get(&self.voters[0]).map_or(CARRIER_REST_MS, doubled);
             self.rests.insert(self.voters[0], Rest { until_ms: now_ms + length_ms, length_ms });
             self.voters.clear();
+            self.level_bytes = 0;
         }
     }
 
     /// Returns the message that carries a request to a voter, and the entries that must start along the route for it.
-    /// `hop_ms` is the time that the uncommitted entries need from one node to the next.
-    pub fn send(&mut self, node: NodeId, request: Request, hop_ms: u64) -> (ToReplica, Option<Pass>) {
+    pub fn send(&mut self, node: NodeId, request: Request, load: RouteLoad) -> (ToReplica, Option<Pass>) {
         let Request::Append { term, committed, entries } = &request else {
             return (ToReplica::Request(request), None);
         };
@@ -215,11 +268,13 @@ impl Route {
         }
         let new = &entries[entries.partition_point(|entry| entry.position().index <= self.passed)..];
         self.passed = new.last().map_or(self.passed, |last| last.position().index);
-        if weight(new) > PASSED_BYTES_MAX {
+        let is_small = !self.is_narrow && load.bytes < ROUTED_BYTES_MIN && !new.is_empty();
+        if is_small || weight(new) > PASSED_BYTES_MAX {
             self.begun = self.passed;
             return (ToReplica::Request(request), None);
         }
-        let wait_ms = PASS_MARGIN_MS.saturating_add(hop_ms.saturating_mul(self.voters.len() as u64));
+        let margin_ms = if self.is_narrow { PASS_MARGIN_MS } else { WIDE_PASS_MARGIN_MS };
+        let wait_ms = margin_ms.saturating_add(load.hop_ms.saturating_mul(self.voters.len() as u64));
         let named = NamedAppend {
             term: *term,
             committed: *committed,

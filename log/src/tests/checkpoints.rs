@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::limits::CHUNK_BYTES;
@@ -13,6 +14,7 @@ use super::simulated_disk::Random;
 use super::{snapshot, term};
 use crate::checkpoint::capture::{Capture, CaptureError};
 use crate::checkpoint::codec::CheckpointKey;
+use crate::checkpoint::loose::SharedRegion;
 use crate::checkpoint::mirror::Mirror;
 use crate::checkpoint::overlay::{Changes, Overlay};
 use crate::checkpoint::pace::CheckpointPace;
@@ -57,6 +59,36 @@ impl Base for Stored<'_> {
     }
 }
 
+struct Owned(Vec<u8>);
+
+impl RegionSource for Owned {
+    fn bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        Bytes(&self.0).read_at(offset, buffer)
+    }
+}
+
+/// A snapshot that stays open, as a disk's does after a takeover. It counts the chunks that are read.
+pub(super) struct KeptOpen<'a>(pub(super) Stored<'a>, pub(super) usize);
+
+impl Base for KeptOpen<'_> {
+    fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.1 += 1;
+        self.0.read_chunk(region, position, buffer)
+    }
+
+    fn share(&mut self, region: &RegionName) -> io::Result<Option<SharedRegion>> {
+        Ok(Some(Arc::new(Owned(self.0.0[region].clone()))))
+    }
+
+    fn key(&mut self, id: KeyId) -> Option<&CheckpointKey> {
+        self.0.key(id)
+    }
+}
+
 pub(super) fn overlay(seq: u64, regions: &Regions) -> Overlay {
     let region =
         |(name, bytes): (&RegionName, &Vec<u8>)| Region { name: name.clone(), bytes: bytes.len() as u64 };
@@ -89,9 +121,15 @@ pub(super) fn replay(
     entries: &[Entry],
     key: CheckpointKey,
 ) -> Result<Overlay, ReplayError> {
-    let (mut overlay, mut base) = (overlay(seq, base), Stored(base, key));
-    entries.iter().try_for_each(|entry| overlay.replay(entry, &mut base))?;
-    Ok(overlay)
+    let mut whole = overlay(seq, base);
+    let mut stored = Stored(base, key);
+    entries.iter().try_for_each(|entry| whole.replay(entry, &mut stored))?;
+    // Every test of a replay also shows that one with loose pages has the same result.
+    let mut loose = overlay(seq, base);
+    let mut kept_open = KeptOpen(stored, 0);
+    entries.iter().for_each(|entry| loose.replay(entry, &mut kept_open).unwrap());
+    assert!(apply(base, &loose.changes()) == apply(base, &whole.changes()));
+    Ok(whole)
 }
 
 /// A primary whose regions are in memory. A snapshot's number is that of the entries before it.

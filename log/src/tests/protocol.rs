@@ -198,6 +198,19 @@ fn the_leader_learns_which_snapshot_has_shortened_the_quorums_tail() {
 }
 
 #[test]
+fn a_leader_that_shares_its_memory_learns_that_sooner() {
+    let mut cluster = Cluster::new(3);
+    cluster.exchange(0..3);
+    cluster.leader.share_memory(8);
+    cluster.leader.append(vec![1; TAIL_BYTES_DUE / 8], Some(snapshot(2)));
+    cluster.exchange(0..3);
+    cluster.replicas.iter_mut().for_each(|(_, held)| held.push(summary(snapshot(2))));
+    cluster.leader.tick(1_000, &members(0..3));
+    cluster.exchange(0..3);
+    assert_eq!(cluster.leader.quorum_tail().unwrap().bytes, 0);
+}
+
+#[test]
 fn only_consecutive_appends_share_a_sync() {
     let mut cluster = Cluster::new(3);
     cluster.exchange(0..3);

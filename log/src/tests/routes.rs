@@ -3,13 +3,16 @@
 use super::simulated_disk::Random;
 use super::{node, snapshot, summary, term};
 use crate::entry::Voter;
-use crate::limits::{CARRIER_REST_MS, INBOX_BYTES_MAX, INBOX_MS, PASSED_BYTES_MAX};
+use crate::limits::{
+    CARRIER_REST_MS, INBOX_BYTES_MAX, INBOX_MS, LEVEL_BYTES_MIN, LEVEL_MS, PASS_MARGIN_MS, PASSED_BYTES_MAX,
+};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request};
 use crate::protocol::replica::{Approach, Replica};
-use crate::protocol::route::{Inbox, Route, ToReplica};
+use crate::protocol::route::{Inbox, Route, RouteLoad, RouteSample, ToReplica};
 
 const ENTRY_BYTES: usize = 10_000;
+const BULK_BYTES: usize = 2 << 20;
 
 struct Voters {
     now_ms: u64,
@@ -20,6 +23,8 @@ struct Voters {
     mute: Option<usize>,
     /// The messages that have left the primary.
     sent: Vec<ToReplica>,
+    /// The size of the last entry.
+    backlog_bytes: u64,
 }
 
 impl Voters {
@@ -28,16 +33,19 @@ impl Voters {
         let mut leader = Leader::new(0, term(1), voters, 0);
         leader.restart_at(snapshot(1));
         let mut route = Route::default();
-        (0..20).for_each(|_| route.committed(0, commit_ms));
+        (0..20)
+            .for_each(|_| route.committed(0, RouteSample { delay_ms: commit_ms, ..RouteSample::default() }));
         let replicas = std::array::from_fn(|_| (Replica::new(0), Inbox::default()));
-        let mut voters = Self { now_ms: 0, leader, route, replicas, mute: None, sent: Vec::new() };
+        let mut voters =
+            Self { now_ms: 0, leader, route, replicas, mute: None, sent: Vec::new(), backlog_bytes: 0 };
         (0..3).for_each(|number| voters.serve(number));
         voters
     }
 
     fn serve(&mut self, number: usize) {
         while let Some(request) = self.leader.request_for(node(number)) {
-            let (message, pass) = self.route.send(node(number), request, 100);
+            let load = RouteLoad { bytes: self.backlog_bytes, hop_ms: 100 };
+            let (message, pass) = self.route.send(node(number), request, load);
             if let Some(mut pass) = pass {
                 self.sent.push(ToReplica::Pass(pass.clone()));
                 while let Some(next) = pass.next_hop() {
@@ -70,6 +78,22 @@ impl Voters {
     fn append(&mut self, bytes: usize) {
         self.route.choose(self.now_ms, vec![node(1), node(2)], self.leader.last_index());
         self.leader.append(vec![7; bytes], None);
+        self.backlog_bytes = bytes as u64;
+    }
+
+    /// Commits enough bulk data for a route over a wide link. The last voter gets its entries only with `is_level`.
+    fn commit_bulk(&mut self, is_level: bool) {
+        for _ in 0..LEVEL_BYTES_MIN / BULK_BYTES as u64 {
+            self.append(BULK_BYTES);
+            (0..2 + usize::from(is_level)).for_each(|number| self.serve(number));
+            let sample = RouteSample {
+                delay_ms: 60,
+                bytes: BULK_BYTES as u64,
+                is_wide: true,
+                are_voters_level: self.leader.are_voters_level(),
+            };
+            self.route.committed(self.now_ms, sample);
+        }
     }
 
     /// Brings an entry to all voters, and returns how many copies of it have left the primary.
@@ -88,6 +112,29 @@ fn an_entry_leaves_once_unless_commits_are_fast_or_it_is_huge() {
     assert_eq!(Voters::new(2).copies(ENTRY_BYTES), 2);
     let mut voters = Voters::new(50);
     assert_eq!([ENTRY_BYTES, PASSED_BYTES_MAX, ENTRY_BYTES].map(|bytes| voters.copies(bytes)), [1, 2, 1]);
+}
+
+#[test]
+fn bulk_data_leaves_a_wide_link_once_and_small_commits_stay_direct() {
+    let mut voters = Voters::new(2);
+    voters.commit_bulk(true);
+    assert_eq!([BULK_BYTES, ENTRY_BYTES, BULK_BYTES].map(|bytes| voters.copies(bytes)), [1, 2, 1]);
+    let Some(ToReplica::Named(named)) = voters.sent.last() else { panic!("no route") };
+    assert!(u64::from(named.wait_ms) < PASS_MARGIN_MS);
+    voters.now_ms = LEVEL_MS;
+    assert_eq!(voters.copies(BULK_BYTES), 2);
+}
+
+#[test]
+fn a_wide_link_has_no_route_while_a_voter_is_slower_than_the_others() {
+    let mut voters = Voters::new(2);
+    voters.commit_bulk(false);
+    voters.serve(2);
+    assert_eq!(voters.copies(BULK_BYTES), 2);
+    voters.commit_bulk(true);
+    assert_eq!(voters.copies(BULK_BYTES), 1);
+    voters.mute = Some(1);
+    assert_eq!([voters.copies(BULK_BYTES), voters.copies(BULK_BYTES)], [2, 2]);
 }
 
 #[test]

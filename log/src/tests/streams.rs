@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::checkpoints::{Bytes, Regions, apply, entry, key, name, overlay, replay};
+use super::checkpoints::{Bytes, KeptOpen, Regions, Stored, apply, entry, key, name, overlay, replay};
 use super::simulated_disk::Random;
 use super::snapshot;
 use crate::checkpoint::capture::{Capture, CaptureError};
 use crate::checkpoint::overlay::Overlay;
-use crate::limits::{CACHED_PAGES_MAX, PAGE_BYTES, UNSAVED_CHUNKS_MAX};
+use crate::limits::{CACHED_PAGES_MAX, PAGE_BYTES, STREAMED_PAGE_WEIGHT, UNSAVED_CHUNKS_MAX};
 
 /// The last page is short.
 const DISK_BYTES: usize = 99 * PAGE_BYTES + 512;
@@ -94,6 +94,53 @@ fn every_snapshot_and_the_log_after_it_yield_the_disk() {
                 entries.clear();
             }
         }
+    }
+}
+
+/// The successor's disk has the replayed pages, but offers only its own changes as dirty.
+#[test]
+fn a_successor_with_loose_pages_continues_the_log_and_saves_them() {
+    for seed in 0..60 {
+        let mut random = Random::new(seed);
+        let stored = Regions::from([(name("disk"), noise(&mut random, DISK_BYTES))]);
+        let mut disk = stored[&name("disk")].clone();
+        let mut primary = overlay(0, &stored);
+        let mut entries = Vec::new();
+        for _ in 0..3 {
+            primary.allow_copies(seed % 2 == 1);
+            for _ in 0..random.below(6) {
+                let (pages, zeroed) = change(&mut disk, &mut random);
+                entries.push(entry(cut(&mut primary, &pages, &zeroed).unwrap(), None));
+            }
+            primary = overlay(0, &stored);
+            let mut base = KeptOpen(Stored(&stored, key(1, 1)), 0);
+            entries.iter().for_each(|entry| primary.replay(entry, &mut base).unwrap());
+            assert!(apply(&stored, &primary.changes())[&name("disk")] == disk, "seed {seed}");
+        }
+        primary.saved(primary.changes());
+        assert_eq!(primary.changes().regions[&name("disk")].ranges(), []);
+    }
+}
+
+#[test]
+fn a_takeover_after_scattered_writes_reads_no_chunk() {
+    let mut random = Random::new(0);
+    let stored = Regions::from([(name("disk"), noise(&mut random, DISK_BYTES))]);
+    let pages = (0..6).map(|chunk| (16 * chunk + 3, noise(&mut random, PAGE_BYTES))).collect();
+    let scattered = entry(cut(&mut overlay(0, &stored), &pages, &[]).unwrap(), None);
+    let mut base = KeptOpen(Stored(&stored, key(1, 1)), 0);
+    overlay(0, &stored).replay(&scattered, &mut base).unwrap();
+    assert_eq!(base.1, 0);
+}
+
+#[test]
+fn scattered_writes_count_by_their_pages_unless_the_voters_hold_their_chunks() {
+    let pages = (0..160).map(|chunk| (16 * chunk, vec![1; PAGE_BYTES])).collect();
+    for (counts_pages, chunks) in [(false, 160), (true, 10 * STREAMED_PAGE_WEIGHT)] {
+        let mut overlay = large_disk();
+        overlay.count_pages(counts_pages);
+        cut(&mut overlay, &pages, &[]).unwrap();
+        assert_eq!(overlay.unsaved_chunks(), chunks);
     }
 }
 

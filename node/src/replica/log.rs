@@ -22,8 +22,10 @@ use sustain_store::disk::Disk;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
+use super::budget::MemoryBudget;
 use super::carrier::Carrier;
 use super::log_tails::TailFiles;
+use crate::clock::boot_ms;
 use crate::limits;
 use crate::ops::logs::{self, DIRECTORY};
 
@@ -41,6 +43,7 @@ pub(crate) struct LogReplicas {
     open: Arc<Mutex<BTreeMap<ServiceName, Slot>>>,
     imports: watch::Sender<()>,
     tails_added: Arc<AtomicU64>,
+    budget: Arc<Mutex<MemoryBudget>>,
     pub(crate) carrier: Arc<Carrier>,
 }
 
@@ -141,12 +144,18 @@ impl LogReplicas {
             open: Arc::default(),
             imports: watch::Sender::default(),
             tails_added: Arc::default(),
+            budget: Arc::default(),
             carrier: Arc::new(Carrier::new()),
         }
     }
 
     fn path(&self, service: &ServiceName) -> PathBuf {
         logs::path(&self.store, service)
+    }
+
+    /// See [`MemoryBudget::sharers`].
+    pub(crate) fn sharers(&self, service: &ServiceName) -> usize {
+        self.budget.lock().sharers(boot_ms(), service)
     }
 
     /// Snapshots have arrived, for which a replica may be waiting.
@@ -273,6 +282,7 @@ impl LogReplicas {
             return Ok(Some(Reply::Failed("its disk is full".to_owned())));
         }
         let slot = self.slot(service)?;
+        self.budget.lock().appended(boot_ms(), service, payload_bytes(request) as u64);
         let mut slot = slot.lock();
         let Replica { file, held, feed } = self.opened(service, &mut slot)?;
         *feed = match request {
@@ -368,6 +378,7 @@ impl LogReplicas {
         let slot = self.open.lock().remove(service).unwrap_or_default();
         let mut replica = slot.lock();
         *replica = None;
+        self.budget.lock().forget(service);
         TailFiles::of(&self.store, service).remove_all()?;
         match std::fs::remove_dir_all(packs_folder(&self.path(service))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

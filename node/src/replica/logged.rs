@@ -5,11 +5,13 @@ use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use sustain_base::error_chain;
-use sustain_gossip::Cluster;
+use sustain_gossip::{Cluster, InLog, LogSource};
+use sustain_log::limits::MIRROR_CACHED_CHUNKS_MAX;
 use sustain_log::{Approach, Base, Changes, CheckpointKey, Entry, Mirror, Overlay};
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Held, KeyId, PackRef, RegionName, ServiceName, chunk_bytes_at};
+use sustain_proto::{Held, KeyId, PackRef, Region, RegionName, ServiceName, chunk_bytes_at};
 use sustain_store::{LoggedChunks, SnapshotReader, Store};
 use sustain_vmdriver::REGION_RAM;
 use tokio::sync::Mutex;
@@ -60,12 +62,17 @@ pub(crate) fn changes_after(
 
 type Replay = Mirror<Option<LoggedChunks>>;
 
+fn has_memory(regions: &[Region]) -> bool {
+    regions.iter().any(|region| region.name.as_str() == REGION_RAM)
+}
+
 /// Replays the entries that follow a stored snapshot, as far as an earlier replay has not.
 fn replay(
     store: &Store,
     earlier: Option<Replay>,
     start: SnapshotSummary,
     entries: &[Entry],
+    sharers: usize,
 ) -> Result<Replay, Box<dyn Error + Send + Sync>> {
     let reader = store.open_snapshot(start.id)?;
     let key = reader.manifest().key;
@@ -75,9 +82,9 @@ fn replay(
     let offer = |chunks| store.offer_chunks(key, chunks).ok();
     let mut mirror =
         mirror.advance((stored, &regions), entries, &mut Stored { store, reader, key: None }, offer)?;
-    if regions.iter().all(|region| region.name.as_str() != REGION_RAM) {
-        mirror.shrink_cache(limits::DISK_CACHED_CHUNKS_MAX);
-    }
+    let chunks_max =
+        if has_memory(&regions) { MIRROR_CACHED_CHUNKS_MAX } else { limits::DISK_CACHED_CHUNKS_MAX };
+    mirror.shrink_cache(chunks_max / sharers);
     Ok(mirror)
 }
 
@@ -119,24 +126,40 @@ impl Replayer {
         };
         spawn_blocking(adopt).await.unwrap_or(false)
     }
+}
 
-    /// Gives the store a pack of a snapshot, or else offers it the chunks that the snapshot has changed. Returns false
-    /// if the log does not lead there.
-    async fn reach(self, service: ServiceName, snapshot: Held, pack: PackRef) -> bool {
-        let Some(approach) = self.approach(&service, snapshot).await else { return false };
-        if self.adopt(&service, pack).await {
-            return true;
+#[async_trait]
+impl LogSource for Replayer {
+    async fn find(&self, service: &ServiceName, snapshot: Held, pack: PackRef) -> InLog {
+        let Some(approach) = self.approach(service, snapshot).await else { return InLog::Absent };
+        if self.adopt(service, pack).await {
+            return InLog::Adopted;
         }
+        let Approach::Replay(start, _) = approach else {
+            let is_passed = self.replays.lock().await.get(service).is_some_and(|(it, _)| it.has(snapshot));
+            return if is_passed { InLog::Memory } else { InLog::Absent };
+        };
+        let store = self.store.clone();
+        match spawn_blocking(move || store.manifest(start.id)).await {
+            Ok(Ok((manifest, _))) if has_memory(&manifest.regions) => InLog::Memory,
+            Ok(Ok(_)) => InLog::Disk,
+            Ok(Err(_)) | Err(_) => InLog::Absent,
+        }
+    }
+
+    async fn replay(&self, service: &ServiceName, snapshot: Held) -> bool {
+        let Some(approach) = self.approach(service, snapshot).await else { return false };
         let mut replays = self.replays.lock().await;
-        if replays.get(&service).is_some_and(|(replay, _)| replay.has(snapshot)) {
+        if replays.get(service).is_some_and(|(replay, _)| replay.has(snapshot)) {
             return true;
         }
         let Approach::Replay(start, entries) = approach else { return false };
-        let earlier = replays.remove(&service).map(|(replay, _)| replay);
+        let earlier = replays.remove(service).map(|(replay, _)| replay);
         let store = self.store.clone();
-        let replayed = spawn_blocking(move || replay(&store, earlier, start, &entries)).await;
+        let sharers = self.logs.sharers(service);
+        let replayed = spawn_blocking(move || replay(&store, earlier, start, &entries, sharers)).await;
         match replayed.unwrap_or_else(|error| Err(error.into())) {
-            Ok(replay) => replays.insert(service, (replay, Instant::now() + limits::REPLAY_KEPT)),
+            Ok(replay) => replays.insert(service.clone(), (replay, Instant::now() + limits::REPLAY_KEPT)),
             Err(error) => {
                 tracing::debug!(%service, error = error_chain(&*error), "the log does not yield a snapshot");
                 return false;
@@ -150,9 +173,7 @@ impl Replayer {
 pub(crate) async fn run(cluster: Cluster, store: Store, logs: LogReplicas) {
     let replayer = Replayer { store: store.clone(), logs, replays: Arc::default() };
     let replays = replayer.replays.clone();
-    cluster.reproduce_from(Box::new(move |service, snapshot, pack| {
-        Box::pin(replayer.clone().reach(service, snapshot, pack))
-    }));
+    cluster.reproduce_from(Box::new(replayer));
     loop {
         sleep(limits::REPLAY_KEPT / 4).await;
         replays.lock().await.retain(|_, (_, expires)| *expires > Instant::now());

@@ -2,6 +2,7 @@
 //! marks, following a rebase, scrubbing and repair. Also the replicas of checkpoint logs.
 
 pub(crate) mod ballot;
+mod budget;
 pub(crate) mod capabilities;
 pub(crate) mod carrier;
 pub(crate) mod follow;

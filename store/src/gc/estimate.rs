@@ -24,6 +24,10 @@ pub struct RebaseEstimate {
     /// Whether a rebase is due whatever it costs: the key or the store's format has changed, the newest delta
     /// approaches the size at which a push must write a base itself, or a later rebase might not fit on the disk.
     pub is_required: bool,
+    /// Whether it is required for another reason than the size of the newest delta.
+    pub is_urgent: bool,
+    /// The chunks of the newest delta, in format 2.
+    pub chunks: u64,
 }
 
 /// Implements [`Store::rebase_estimate`](crate::Store::rebase_estimate).
@@ -36,23 +40,23 @@ pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<Rebas
     let changes_key = changes_key(catalog, &state, newest);
     let mut estimate = RebaseEstimate {
         deltas: u32::try_from(deltas.len()).unwrap_or(u32::MAX),
-        is_required: changes_key || newest.manifest.format() < catalog.format(),
+        is_urgent: changes_key || newest.manifest.format() < catalog.format(),
         ..RebaseEstimate::default()
     };
     if newest.id != base.id {
         estimate.write_bytes = write_bytes(&base.manifest, &newest.manifest);
         let older = newest.manifest.packs.len().saturating_sub(1) as u64;
         estimate.overhead_bytes = older * limits::LISTED_PACK_BYTES;
-        estimate.is_required |=
-            newest.manifest.v2.as_ref().is_some_and(|v2| v2.chunks > DELTA_CHUNKS_MAX / 2);
+        estimate.chunks = newest.manifest.v2.as_ref().map_or(0, |v2| v2.chunks);
         // Retained snapshots are older than the base.
         let later = deltas.iter().filter(|delta| delta.manifest.seq > base.manifest.seq);
         let packs: BTreeMap<_, _> =
             later.flat_map(|it| &it.manifest.packs).map(|it| (it.id, it.bytes)).collect();
         let grown_bytes = estimate.write_bytes.max(packs.values().sum());
-        estimate.is_required |= newest.manifest.v2.is_some()
+        estimate.is_urgent |= newest.manifest.v2.is_some()
             && is_crowding(grown_bytes, base.manifest.packs_bytes(), catalog.free_bytes());
     }
+    estimate.is_required = estimate.is_urgent || estimate.chunks > DELTA_CHUNKS_MAX / 2;
     if changes_key {
         estimate.write_bytes = estimate.write_bytes.saturating_add(base.manifest.packs_bytes());
     }

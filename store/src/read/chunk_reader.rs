@@ -452,7 +452,13 @@ impl ChunkReader {
                 // The chunk is cached without its block, of which the rest may never be needed.
                 let Part { bytes, range } = self.read_self_contained(from, at, need)?;
                 let plain = if range.len() == bytes.len() { bytes } else { Arc::new(bytes[range].to_vec()) };
-                from.cache.put(pack.id, Cached::Chunk(id), plain.clone());
+                // Scattered writes would fill the cache with chunks that are only decrypted, and never needed again.
+                let is_quick = from
+                    .local_record(at)
+                    .is_some_and(|(directory, record)| directory.is_verbatim_block(record));
+                if !is_quick {
+                    from.cache.put(pack.id, Cached::Chunk(id), plain.clone());
+                }
                 plain
             }
         };

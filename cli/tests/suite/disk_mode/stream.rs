@@ -1,16 +1,20 @@
 //! The stream of writes at the host's speed. The test writes to the disk of an idle guest, and knows every byte of it.
 
 use std::fs::{self, File};
+use std::ops::Range;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal};
+use sustain_testkit::timed::time_max;
 
 use super::client::Client;
 use crate::cluster::Cluster;
 use crate::counter::{Counter, SERVICE, TIMEOUT};
 use crate::faults::processes::kill_disk_servers;
+use crate::layouts::in_namespaces;
 
 const DISK_BYTES: usize = 96 << 20;
 
@@ -33,7 +37,10 @@ fn spawn(cluster: &mut Cluster, node: u8) {
 
 impl Bench {
     fn start() -> Self {
-        let mut cluster = Cluster::planned(3, &[]);
+        Self::start_on(Cluster::planned(3, &[]))
+    }
+
+    fn start_on(mut cluster: Cluster) -> Self {
         (0..3).for_each(|node| spawn(&mut cluster, node));
         let options = ["--durability", "disk", "--probe=http:/peek", "--disk-size=96M"];
         let counter = Counter::create(cluster, TIMEOUT, &options);
@@ -83,6 +90,28 @@ impl Bench {
                 1 | 2 => assert_eq!(client.flush().unwrap(), 0),
                 _ => self.write(client, offset, bytes),
             }
+        }
+    }
+
+    /// Fills these MiB with new data, flushes after each, and returns the longest wait.
+    fn fill(&mut self, client: &mut Client, mebibytes: Range<usize>) -> Duration {
+        let mut longest = Duration::ZERO;
+        for offset in mebibytes.map(|number| number << 20) {
+            let data = &mut self.model[offset..][..1 << 20];
+            self.random.fill_bytes(data);
+            let began = Instant::now();
+            assert_eq!(client.write(offset as u64, data).unwrap(), 0);
+            assert_eq!(client.flush().unwrap(), 0);
+            longest = longest.max(began.elapsed());
+        }
+        longest
+    }
+
+    /// Writes to this many random pages.
+    fn scatter(&mut self, client: &mut Client, count: usize) {
+        for _ in 0..count {
+            let offset = self.random.random_range(START..DISK_BYTES) / 4_096 * 4_096;
+            self.write(client, offset, 4_096);
         }
     }
 
@@ -140,4 +169,49 @@ fn guest_disk_is_flushed_without_a_layer_and_discarded_by_ranges() {
     }
     bench.zero(&mut client, START + 4_096, 39 << 20);
     bench.fail_over(client);
+}
+
+/// Each successor takes over with pages whose chunks it has not read, and is killed soon after its first snapshot.
+#[test]
+#[ignore = "make test-disk runs it"]
+fn guest_disk_keeps_scattered_writes_through_successive_takeovers() {
+    let mut bench = Bench::start();
+    let mut client = bench.connect();
+    bench.fill(&mut client, 1..96);
+    for count in [6_000, 300, 1, 3_000] {
+        bench.scatter(&mut client, count);
+        bench.fail_over(client);
+        client = bench.connect();
+    }
+}
+
+#[test]
+#[ignore = "make test-disk runs it"]
+fn guest_bulk_data_leaves_the_primary_once_and_survives_the_voter_that_passes_it_on() {
+    in_namespaces(|| {
+        for signal in [Signal::KILL, Signal::STOP] {
+            let cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
+            (0..3).for_each(|node| cluster.network().limit_upload(node, 1_000));
+            cluster.network().enter(2);
+            let mut bench = Bench::start_on(cluster);
+            let mut client = bench.connect();
+            let primary = bench.counter.primary();
+            let sent = |bench: &Bench| [0, 1, 2].map(|node| bench.counter.network().uploaded_bytes(node));
+            bench.fill(&mut client, 1..48);
+            let before = sent(&bench);
+            bench.fill(&mut client, 48..80);
+            let after = sent(&bench);
+            let mebibytes = |node: usize| (after[node] - before[node]) >> 20;
+            assert!(mebibytes(primary) < 48, "32 MiB have cost the primary {}", mebibytes(primary));
+
+            let carrier = bench.counter.standbys().into_iter().max_by_key(|node| mebibytes(*node)).unwrap();
+            bench.counter.signal(carrier, signal);
+            let longest = bench.fill(&mut client, 80..96);
+            assert!(longest < time_max(Duration::from_secs(1)), "{longest:?} after {signal:?}");
+            bench.counter.kill(carrier);
+            spawn(&mut bench.counter, carrier as u8);
+            bench.counter.wait_for_voters(3);
+            bench.fail_over(client);
+        }
+    });
 }

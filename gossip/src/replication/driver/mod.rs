@@ -18,6 +18,7 @@ mod disk_queue;
 mod download;
 mod event_loop;
 mod levels;
+mod link_speed;
 mod member_changes;
 pub(crate) mod messages;
 mod pending_requests;

@@ -1,29 +1,50 @@
 //! Reproduces a pack from data that this node has already, instead of downloading it.
 //!
 //! A voter has the contents of a synchronous service's snapshot in its log, and every replica has the chunks that a
-//! rebase rewrites. Each pack gets one attempt, after whose failure it is downloaded.
+//! rebase rewrites. Each pack gets one attempt, after whose failure it is downloaded. Reproducing the
+//! scattered writes of a disk decodes a chunk for each, so a voter on a fast link downloads those.
 
 use std::collections::VecDeque;
 use std::error::Error;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use sustain_base::error_chain;
 use sustain_proto::{Held, NodeId, PackId, PackRef, ServiceName};
 use sustain_store::{ForeignError, Reproduction, Store, behind};
 use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
 
+use super::link_speed::LinkSpeed;
 use crate::limits;
 use crate::replication::logic::{Catalog, Entry, Pack};
 use crate::transfer::Transfers;
 use crate::transfer::fetch::read_part;
 
-/// Gives the store a pack of a snapshot that this node's log of the service has collected. For any other pack, it
-/// replays the log up to the snapshot and offers the changed chunks. It yields false if the log does not lead there.
-pub type LogSource =
-    Box<dyn Fn(ServiceName, Held, PackRef) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
+/// What this node's log of a service has of a snapshot's pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InLog {
+    /// Nothing.
+    Absent,
+    /// The log had collected the pack, and has given it to the store.
+    Adopted,
+    /// Changes of a disk, whose replay reads each changed chunk from the store.
+    Disk,
+    /// Changes that include memory. A replay has most of those chunks already, and the hot standby needs them too.
+    Memory,
+}
+
+/// This node's checkpoint logs, as a source of packs.
+#[async_trait]
+pub trait LogSource: Send + Sync {
+    /// Looks for a pack that was written for this snapshot.
+    async fn find(&self, service: &ServiceName, snapshot: Held, pack: PackRef) -> InLog;
+
+    /// Replays the log up to the snapshot, and offers the changed chunks to the store. Returns false if that fails.
+    async fn replay(&self, service: &ServiceName, snapshot: Held) -> bool;
+}
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -74,7 +95,9 @@ impl Origin {
 
 #[derive(Default)]
 pub(crate) struct Reproducer {
-    pub(crate) log: OnceLock<LogSource>,
+    pub(crate) log: OnceLock<Box<dyn LogSource>>,
+    /// The links to recent primaries. It stays locked during a sample.
+    links: tokio::sync::Mutex<VecDeque<(NodeId, LinkSpeed)>>,
     /// The latest attempts. All requests for a pack share one.
     attempts: Mutex<VecDeque<(PackId, Arc<OnceCell<()>>)>>,
     /// One pack of a rebase and one of a new snapshot are encoded at a time.
@@ -105,6 +128,36 @@ impl Reproducer {
         cell
     }
 
+    /// Whether the link to a primary is known to be fast, or proves so with the start of this pack.
+    async fn is_link_fast(&self, transfers: &Transfers, primary: NodeId, pack: PackRef) -> bool {
+        let mut links = self.links.lock().await;
+        let earlier = links.iter().find(|(node, _)| *node == primary).map(|(_, speed)| *speed);
+        if let Some(is_fast) = earlier.and_then(|speed| speed.is_fast(Instant::now())) {
+            return is_fast;
+        }
+        if pack.bytes < limits::LINK_SAMPLE_BYTES {
+            return false;
+        }
+        let sample =
+            read_part(transfers, primary, pack, 0..limits::LINK_SAMPLE_BYTES, limits::LINK_SAMPLE_TIME);
+        let is_fast = matches!(timeout(limits::LINK_SAMPLE_TIME, sample).await, Ok(Ok(_)));
+        tracing::debug!(peer = %primary.short(), is_fast, "sampled the link");
+        links.retain(|(node, _)| *node != primary);
+        links.push_front((primary, LinkSpeed::sampled(Instant::now(), is_fast, earlier)));
+        links.truncate(limits::REPRODUCTIONS_KEPT);
+        is_fast
+    }
+
+    /// Returns whether the log has offered the pack's chunks to the store.
+    async fn replay(&self, transfers: &Transfers, pack: PackRef, origin: &Origin) -> bool {
+        let Some(log) = self.log.get() else { return false };
+        match log.find(&origin.service, origin.snapshot, pack).await {
+            InLog::Absent | InLog::Adopted => false,
+            InLog::Disk if self.is_link_fast(transfers, origin.primary, pack).await => false,
+            InLog::Disk | InLog::Memory => log.replay(&origin.service, origin.snapshot).await,
+        }
+    }
+
     async fn reproduce(&self, transfers: &Transfers, pack: PackRef, origin: Origin) -> Result<(), Failure> {
         let Transfers { net, store, .. } = transfers;
         if !net.reachability.view(&origin.primary).reachable {
@@ -115,11 +168,8 @@ impl Reproducer {
             let store = store.clone();
             net.tasks.blocking(move || origin.is_rewritten(&store)).await?
         };
-        let Origin { service, primary, snapshot, .. } = origin;
-        let is_logged = match self.log.get() {
-            Some(replay) => replay(service.clone(), snapshot, pack).await,
-            None => false,
-        };
+        let is_logged = self.replay(transfers, pack, &origin).await;
+        let Origin { service, primary, .. } = origin;
         let is_stored = {
             let store = store.clone();
             net.tasks.blocking(move || store.has_pack(&pack.id)).await?

@@ -14,8 +14,9 @@ use super::voters::{self, Member};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
 use crate::limits::{
-    CATCH_UP_MS, IN_FLIGHT_MAX, LATE_MS, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, RETAINED_BYTES_MAX,
-    SURVEY_MS, TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX, WITNESS_SURVEY_MS,
+    CATCH_UP_MS, IN_FLIGHT_MAX, LATE_MS, LEADER_BYTES_MAX, LEVEL_LAG_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX,
+    RETAINED_BYTES_MAX, SURVEY_MS, TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
+    WITNESS_SURVEY_MS,
 };
 
 /// The primary's record of one replica.
@@ -100,6 +101,8 @@ pub struct Leader {
     pub(crate) need: Need,
     pub(crate) tails: Tails,
     pub(crate) bytes_max: usize,
+    /// See [`Leader::share_memory`].
+    sharers: usize,
 }
 
 impl Leader {
@@ -122,6 +125,7 @@ impl Leader {
             need: Need::new(now_ms),
             tails: Tails::default(),
             bytes_max: LEADER_BYTES_MAX,
+            sharers: 1,
         }
     }
 
@@ -366,7 +370,7 @@ impl Leader {
         for (node, follower) in &mut self.followers {
             follower.judge(now_ms, self.committed, is_reachable(*node));
             let tail = self.tails.after(&follower.held);
-            let is_long = tail.bytes + tail.copied_bytes / 2 >= TAIL_BYTES_DUE as u64;
+            let is_long = tail.bytes + tail.copied_bytes / 2 >= (TAIL_BYTES_DUE / self.sharers) as u64;
             let is_due = match follower.witness {
                 Some(_) => now_ms >= follower.surveyed_ms + WITNESS_SURVEY_MS,
                 None => is_long && now_ms >= follower.surveyed_ms + SURVEY_MS,
@@ -447,6 +451,22 @@ impl Leader {
         tails.extend(std::iter::repeat_n(tail, witnesses));
         tails.sort_unstable();
         tails.get(self.voters.len() / 2).copied()
+    }
+
+    /// Whether all other full voters that follow the log are close to its commit.
+    #[must_use]
+    pub fn are_voters_level(&self) -> bool {
+        let others = self.full_voters().filter(|voter| voter.node != self.term.node);
+        let following = others.filter_map(|voter| self.follower_of(voter)).filter(|it| it.sent.is_some());
+        let slowest = following.map(|follower| follower.matched).fold(self.committed, u64::min);
+        self.chain.as_ref().is_some_and(|chain| chain.spans(slowest, self.committed, LEVEL_LAG_BYTES_MAX))
+    }
+
+    /// Sets how many services share the node's memory. The leader keeps that fraction of the entries for slow replicas,
+    /// and asks that much sooner which snapshots they hold.
+    pub fn share_memory(&mut self, sharers: usize) {
+        self.sharers = sharers.max(1);
+        self.bytes_max = (LEADER_BYTES_MAX / self.sharers).max(2 * TAIL_BYTES_DUE);
     }
 
     /// Tells the leader which peers report a full, slow or broken disk, so that a witness substitutes for them.

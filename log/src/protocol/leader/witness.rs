@@ -68,7 +68,7 @@ enum Step {
 
 impl Leader {
     /// The voters that store snapshots.
-    fn full_voters(&self) -> impl Iterator<Item = &Voter> {
+    pub(super) fn full_voters(&self) -> impl Iterator<Item = &Voter> {
         let is_full = |voter: &&Voter| self.followers.get(&voter.node).is_none_or(|it| it.witness.is_none());
         self.voters.iter().filter(is_full)
     }

@@ -201,6 +201,8 @@ impl Recorder {
         pause_ms: f64,
     ) -> bool {
         let Some((epoch, key)) = &self.log else { return false };
+        let new_chunks = if begun.unsaved_chunks.is_some() { capture.added_chunks() } else { 0 };
+        self.overlay.count_pages(!log.has_narrow_link());
         let payload = self.overlay.commit_sealing(capture, key, Some((&mut self.sealer, snapshot.is_some())));
         let Ok(payload) = payload else {
             self.log = None;
@@ -210,8 +212,8 @@ impl Recorder {
         // Like copies, the discards and scattered writes of a cut cost a replay far more memory than the log shows.
         let added_chunks =
             begun.unsaved_chunks.map_or(0, |before| self.overlay.unsaved_chunks().saturating_sub(before));
-        if added_chunks >= limits::BULK_CHUNKS_MIN {
-            self.is_bulk = 2 * self.sealer.last_count() >= added_chunks;
+        if new_chunks >= limits::BULK_CHUNKS_MIN {
+            self.is_bulk = 2 * self.sealer.last_count() >= new_chunks;
         }
         log.count_copies(self.overlay.copied_bytes() + (added_chunks * CHUNK_BYTES) as u64);
         log.append(*epoch, begun.ticket, payload, snapshot);

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sustain_failover::cpu::Demand;
 use sustain_failover::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
-use sustain_log::{Leader, Pass, Reply, Request, Route, TailSize, ToReplica};
+use sustain_log::{Leader, Pass, Reply, Request, Route, RouteLoad, RouteSample, TailSize, ToReplica};
 use sustain_proto::{DiskChange, Held, NodeId, PackId, Term};
 use sustain_vmdriver::{Gateway, OutputHold, Passage, is_test_switch_on};
 use tokio::sync::watch;
@@ -168,6 +168,8 @@ pub(crate) struct SharedLog {
     is_unsaved: AtomicBool,
     /// A guest on the LAN has sent data since the driver last cleared this flag.
     pub(crate) has_lan_traffic: AtomicBool,
+    /// The other services with which this one shares the node's memory budget.
+    other_sharers: AtomicUsize,
 }
 
 /// Holds the output of an update that is on trial. Dropping this releases none of it, so it goes with its VM.
@@ -537,7 +539,13 @@ impl SharedLog {
         for committed in pending.drain(..done) {
             if is_measured {
                 window.committed(now_ms(), committed.commit);
-                route.committed(now_ms(), now_ms().saturating_sub(committed.commit.backlog_since_ms));
+                let sample = RouteSample {
+                    delay_ms: now_ms().saturating_sub(committed.commit.backlog_since_ms),
+                    bytes: committed.checkpoint_bytes,
+                    is_wide: window.bytes(now_ms()) >= WIDE_WINDOW_BYTES,
+                    are_voters_level: leader.are_voters_level(),
+                };
+                route.committed(now_ms(), sample);
             }
             (ticket, *committed_seq) = (committed.ticket, committed.seq.max(*committed_seq));
         }
@@ -612,12 +620,28 @@ impl SharedLog {
         state.leader.as_mut().filter(|_| is_current)?.request_for(node)
     }
 
-    /// Chooses the route of further entries among these voters, unless the uplink has room for a copy to each.
+    /// Chooses the route of further entries among these voters.
     pub(crate) fn choose_route(&self, voters: Vec<NodeId>) {
         let mut state = self.state.lock();
         let Some(last_index) = state.leader.as_ref().map(Leader::last_index) else { return };
-        let is_wide = state.window.bytes(now_ms()) >= WIDE_WINDOW_BYTES;
-        state.route.choose(now_ms(), if is_wide { Vec::new() } else { voters }, last_index);
+        state.route.choose(now_ms(), voters, last_index);
+    }
+
+    /// The number by which this service divides its bounds on memory.
+    pub(crate) fn sharers(&self) -> usize {
+        1 + self.other_sharers.load(SeqCst)
+    }
+
+    pub(crate) fn set_sharers(&self, sharers: usize) {
+        self.other_sharers.store(sharers.saturating_sub(1), SeqCst);
+        if let Some(leader) = &mut self.state.lock().leader {
+            leader.share_memory(self.sharers());
+        }
+    }
+
+    /// See [`Route::is_narrow`].
+    pub(super) fn has_narrow_link(&self) -> bool {
+        self.state.lock().route.is_narrow()
     }
 
     /// See [`Route::spare`].
@@ -636,7 +660,7 @@ impl SharedLog {
         let mut state = self.state.lock();
         let backlog_bytes: u64 = state.pending.iter().map(|one| one.checkpoint_bytes).sum();
         let hop_ms = round_trip_ms + backlog_bytes * BACKLOG_DELAY_MS / state.window.carried_bytes(now_ms());
-        let (message, pass) = state.route.send(node, request, hop_ms);
+        let (message, pass) = state.route.send(node, request, RouteLoad { bytes: backlog_bytes, hop_ms });
         if let Some(pass) = pass {
             start(pass);
         }

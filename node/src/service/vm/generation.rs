@@ -1,7 +1,8 @@
 //! Logic: decides when the generation of a running VM's snapshots ends in a rebase.
 
 use sustain_proto::SnapshotId;
-use sustain_store::{Growth, RebasePolicy, SnapshotInfo};
+use sustain_proto::limits::DELTA_CHUNKS_MAX;
+use sustain_store::{Growth, RebaseEstimate, RebasePolicy, SnapshotInfo};
 
 use crate::limits;
 
@@ -107,6 +108,16 @@ impl Generation {
         (self.full || self.deltas >= policy.deltas || growth.is_some_and(grown)) && self.may_rebase()
     }
 
+    /// Whether a rebase may wait for a busy guest.
+    ///
+    /// A delta must not fill up, so its rebase stops waiting when it is half full. The exception is one that rewrites
+    /// the chunks of scattered writes while the guest has turned to bulk data, which it would slow down the most.
+    pub(super) fn may_yield(&self, estimate: &RebaseEstimate, is_costly: bool, is_bulk: bool) -> bool {
+        let chunks_max = if is_bulk && is_costly { DELTA_CHUNKS_MAX / 4 * 3 } else { DELTA_CHUNKS_MAX / 2 };
+        let deltas_max = self.policy.deltas.min(limits::REBASE_AFTER_CREATED);
+        !estimate.is_urgent && !self.full && self.deltas < deltas_max && estimate.chunks <= chunks_max
+    }
+
     /// Whether a rebase can wait for a durable snapshot, which avoids dropping the snapshots that the peers hold.
     pub(super) fn can_wait(&self) -> bool {
         !self.full && self.deltas < limits::REBASE_POSTPONED_MAX
@@ -181,6 +192,19 @@ mod tests {
         assert!(generation.is_due(Some(&grown(91 * MIB))));
         generation.rebase_failed();
         assert!(!generation.is_due(Some(&grown(91 * MIB))));
+    }
+
+    #[test]
+    fn a_rebase_yields_only_while_the_delta_and_the_disk_have_room() {
+        let generation = Generation::of(None, &[], policy(1_000));
+        let estimate =
+            |eighths| RebaseEstimate { chunks: DELTA_CHUNKS_MAX / 8 * eighths, ..RebaseEstimate::default() };
+        assert!(generation.may_yield(&estimate(4), true, false));
+        assert!(!generation.may_yield(&RebaseEstimate { is_urgent: true, ..estimate(1) }, true, true));
+        assert!(!generation.may_yield(&estimate(6), true, false));
+        assert!(generation.may_yield(&estimate(6), true, true), "bulk data follows scattered writes");
+        assert!(!generation.may_yield(&estimate(6), false, true), "a rebase of bulk data is cheap");
+        assert!(!generation.may_yield(&estimate(7), true, true));
     }
 
     #[test]

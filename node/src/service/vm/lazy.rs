@@ -85,8 +85,23 @@ impl Backing {
 
     /// The source of a region for the VM; none if the snapshot lacks it.
     pub(super) fn region(&mut self, name: &'static str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
-        let Some(source) = self.open(name)? else { return Ok(None) };
-        let region = Arc::new(LazyRegion { name, bytes: source.bytes(), source: RwLock::new(source) });
+        self.following(name, Contents::WithTail)
+    }
+
+    /// The disk without the tail, which the [loose pages](sustain_log::Base::share) of that tail read.
+    pub(super) fn stored_disk(&mut self) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        self.following(REGION_DISK, Contents::Stored)
+    }
+
+    /// Opens a region that moves on to later snapshots.
+    fn following(
+        &mut self,
+        name: &'static str,
+        contents: Contents,
+    ) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        let Some(source) = self.open(name, contents)? else { return Ok(None) };
+        let region =
+            Arc::new(LazyRegion { name, contents, bytes: source.bytes(), source: RwLock::new(source) });
         self.regions.retain(|region| region.strong_count() > 0);
         self.regions.push(Arc::downgrade(&region));
         Ok(Some(region))
@@ -107,9 +122,9 @@ impl Backing {
         self.region(REGION_DISK)
     }
 
-    fn open(&self, name: &str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
-        let changed =
-            self.tail.iter().flat_map(|tail| &tail.regions).find(|(other, _)| other.as_str() == name);
+    fn open(&self, name: &str, contents: Contents) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        let tail = self.tail.iter().filter(|_| contents == Contents::WithTail);
+        let changed = tail.flat_map(|tail| &tail.regions).find(|(other, _)| other.as_str() == name);
         Ok(self.open_stored(name)?.map(|snapshot| match changed {
             Some((_, changed)) => Arc::new(ChangedBlocks { snapshot, changed: changed.clone() }),
             None => snapshot,
@@ -212,7 +227,7 @@ impl Backing {
             self.backfill.iter().for_each(|backfill| backfill.watch(remote.reader.clone()));
         }
         for region in self.regions.iter().filter_map(Weak::upgrade) {
-            if let Some(source) = self.open(region.name)? {
+            if let Some(source) = self.open(region.name, region.contents)? {
                 *region.source.write() = source;
             }
         }
@@ -220,9 +235,17 @@ impl Backing {
     }
 }
 
+/// What a region reads while the VM has a tail.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Stored,
+    WithTail,
+}
+
 /// A region whose source can be replaced.
 struct LazyRegion {
     name: &'static str,
+    contents: Contents,
     /// Its size when it was restored. A later snapshot's may be greater.
     bytes: u64,
     source: RwLock<Arc<dyn BlockSource>>,
@@ -371,8 +394,12 @@ mod tests {
 
     #[test]
     fn the_short_last_chunk_is_read_from_a_snapshot_whose_disk_has_grown() {
-        let region =
-            LazyRegion { name: "disk0", bytes: 65_539, source: RwLock::new(Arc::new(Counting(1 << 20))) };
+        let region = LazyRegion {
+            contents: Contents::WithTail,
+            name: "disk0",
+            bytes: 65_539,
+            source: RwLock::new(Arc::new(Counting(1 << 20))),
+        };
         let mut last = [9; 3];
         assert_eq!(region.read_chunk(1, &mut last), Ok(ChunkContent::Data));
         assert_eq!((last, region.bytes()), ([0, 1, 2], 65_539));

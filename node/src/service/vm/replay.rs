@@ -8,11 +8,11 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sustain_log::{Base, ChangedRegion, Changes, CheckpointKey, Entry, Overlay, ReplayError};
-use sustain_proto::limits::CHUNK_BYTES;
+use sustain_log::{Base, ChangedRegion, Changes, CheckpointKey, Entry, Overlay, ReplayError, SharedRegion};
 use sustain_proto::{Held, KeyId, Manifest, Region, RegionName, chunk_bytes_at};
 use sustain_store::{RegionSource, RestoreTarget, Store};
-use sustain_vmdriver::disk::{BlockSource, ChunkContent, Unavailable};
+use sustain_vmdriver::REGION_DISK;
+use sustain_vmdriver::disk::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 
 use crate::replica::logged::checkpoint_key;
 use crate::service::commit::Epoch;
@@ -45,6 +45,14 @@ impl Base for Restored<'_> {
         };
         let buffer = &mut buffer[..chunk_bytes_at(source.bytes(), position)];
         source.read_chunk(position, buffer).map(drop).map_err(io::Error::other)
+    }
+
+    /// The memory is restored as a whole in any case, and may be that of the hot standby, which changes afterwards.
+    fn share(&mut self, region: &RegionName) -> io::Result<Option<SharedRegion>> {
+        if region.as_str() != REGION_DISK {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(BlockRegion((self.open)(REGION_DISK)?))))
     }
 
     fn key(&mut self, id: KeyId) -> Option<&CheckpointKey> {
@@ -106,8 +114,11 @@ impl RestoreTarget for ChangedTarget<'_> {
             if region.is_resized() {
                 file.set_len(region.bytes())?;
             }
-            for (position, chunk) in region.positions_from(0).filter_map(|at| Some((at, region.chunk(at)?))) {
-                file.write_all_at(chunk, position * CHUNK_BYTES as u64)?;
+            let mut chunk = Vec::new();
+            for range in region.ranges() {
+                chunk.resize((range.end - range.start) as usize, 0);
+                region.read_at(range.start, &mut chunk)?;
+                file.write_all_at(&chunk, range.start)?;
             }
         }
         self.target.finish()
@@ -130,6 +141,18 @@ impl ChangedBlocks {
         buffer.get_mut(..bytes.len())?.copy_from_slice(bytes);
         Some(ChunkContent::Data)
     }
+
+    /// Adds the changed pages to a chunk that has been read from the snapshot.
+    fn lay_over(&self, chunk: u64, content: ChunkContent, buffer: &mut [u8]) -> ChunkContent {
+        if self.changed.next_position(chunk) != Some(chunk) {
+            return content;
+        }
+        if content == ChunkContent::Zero {
+            buffer.fill(0);
+        }
+        self.changed.lay_over(chunk, buffer);
+        ChunkContent::Data
+    }
 }
 
 impl BlockSource for ChangedBlocks {
@@ -138,18 +161,23 @@ impl BlockSource for ChangedBlocks {
     }
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
-        self.read_changed(chunk, buffer).map_or_else(|| self.snapshot.read_chunk(chunk, buffer), Ok)
+        if let Some(content) = self.read_changed(chunk, buffer) {
+            return Ok(content);
+        }
+        let content = self.snapshot.read_chunk(chunk, buffer)?;
+        Ok(self.lay_over(chunk, content, buffer))
     }
 
     fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
-        match self.read_changed(chunk, buffer) {
-            None => self.snapshot.prefetch_chunk(chunk, buffer),
-            content => Ok(content),
+        if let Some(content) = self.read_changed(chunk, buffer) {
+            return Ok(Some(content));
         }
+        let content = self.snapshot.prefetch_chunk(chunk, buffer)?;
+        Ok(content.map(|content| self.lay_over(chunk, content, buffer)))
     }
 
     fn next_data(&self, chunk: u64) -> u64 {
-        self.changed.positions_from(chunk).take(1).fold(self.snapshot.next_data(chunk), u64::min)
+        self.changed.next_position(chunk).unwrap_or(u64::MAX).min(self.snapshot.next_data(chunk))
     }
 
     fn is_quick(&self, chunk: u64) -> bool {

@@ -164,12 +164,12 @@ impl Restorer<'_> {
         }
         let mut vm = settings.driver.prepare(&settings.machine(), &settings.run, self.mode)?;
         let mut backing = Backing::new(self.repairer(), snapshot, manifest.base(), remote.clone());
-        let open = |name: &str| match loaded.filter(|_| name == REGION_RAM) {
+        let disk = if tail.is_some() { backing.stored_disk().map_err(RestoreError::from)? } else { None };
+        let open = |name: &str| match (name, loaded, &disk) {
             // The file changes only after the replay.
-            Some(loaded) => Ok(loaded.clone() as _),
-            None => {
-                backing.open_stored(name).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound.into())
-            }
+            (REGION_RAM, Some(loaded), _) => Ok(loaded.clone() as _),
+            (REGION_DISK, _, Some(disk)) => Ok(disk.clone()),
+            _ => backing.open_stored(name).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound.into()),
         };
         let overlay = tail.map(|tail| tail.replay(&settings.store, &manifest, &open)).transpose()?;
         backing.tail = overlay.as_ref().map(Overlay::changes);

@@ -155,6 +155,11 @@ impl PackDirectory {
             && self.chunks[chunk as usize].pages == PageMap::all_data(self.plain_bytes(chunk) as usize)
     }
 
+    /// Whether a chunk is verbatim, and has a block of its own.
+    pub(crate) fn is_verbatim_block(&self, chunk: u32) -> bool {
+        self.is_verbatim(chunk) && self.blocks[self.block_of(chunk) as usize].chunks == 1
+    }
+
     /// Whether reading a chunk decodes no other.
     pub(crate) fn is_read_alone(&self, chunk: u32) -> bool {
         let block = self.blocks[self.block_of(chunk) as usize];

@@ -226,6 +226,7 @@ impl LogLeader {
         let views = machine.views(cx.now_ms());
         let sick = views.filter(|(_, view)| view.readiness.is_full).map(|(node, _)| node).collect();
         self.shared.tick(cx.now_ms(), &members, sick);
+        self.shared.set_sharers(self.replicas.sharers(&cx.service));
         let voters = self.voters();
         let following = voters.iter().filter(|voter| voter.obstacle.is_none()).map(|voter| voter.node);
         let carriers = following.filter(|node| !machine.is_witness(node)).collect();

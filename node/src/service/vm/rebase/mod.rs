@@ -5,11 +5,11 @@
 //! VM thread:      snapshots on the old base ────────────────────────────────────────────────────────────────▶ commit
 //! ```
 
+mod pause;
 mod staging;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::{io, thread};
 
@@ -17,9 +17,9 @@ use sustain_proto::{KeyId, ServiceName};
 use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
 use tokio_util::sync::CancellationToken;
 
+use self::pause::Interruption;
 pub(crate) use self::staging::Staging;
 pub(super) use self::staging::{ClusterStager, Stager};
-use super::cancel::Cancel;
 use crate::limits;
 
 /// Why a rebase begins.
@@ -36,7 +36,7 @@ pub(super) enum Occasion {
 /// A rebase that is being prepared. Dropping it cancels it.
 pub(super) struct BackgroundRebase {
     pub(super) occasion: Occasion,
-    cancelled: Arc<AtomicBool>,
+    interruption: Arc<Interruption>,
     hurry: CancellationToken,
     /// The key for new bases when the rebase began.
     key: Option<KeyId>,
@@ -55,7 +55,7 @@ fn stage(
     prepared: &mut PreparedRebase,
     staging: &Staging,
     hurry: &CancellationToken,
-    cancel: &Cancel<Arc<AtomicBool>>,
+    cancel: &Interruption,
 ) -> Result<(), RebaseError> {
     let mut sent = BTreeSet::new();
     for _ in 0..limits::REBASE_ROUNDS_MAX {
@@ -82,14 +82,16 @@ impl BackgroundRebase {
         occasion: Occasion,
         staging: Option<Staging>,
     ) -> io::Result<Self> {
-        let (cancelled, hurry) = (Arc::new(AtomicBool::new(false)), CancellationToken::new());
-        let (cancel, staging) = (Cancel(cancelled.clone()), staging.map(Arc::new));
+        let interruption = Arc::new(Interruption::default());
+        let cancel = interruption.clone();
+        let hurry = CancellationToken::new();
+        let staging = staging.map(Arc::new);
         let ahead = staging.clone().map(|staging| (staging, hurry.clone()));
         let key = sealing_key(&store, &service);
         let prepare = move || {
             let mut prepared = match occasion {
-                Occasion::Growth | Occasion::Age => store.prepare_rebase_with(&service, options, &cancel)?,
-                Occasion::Collection => store.prepare_thorough_rebase(&service, options, &cancel)?,
+                Occasion::Growth | Occasion::Age => store.prepare_rebase_with(&service, options, &*cancel)?,
+                Occasion::Collection => store.prepare_thorough_rebase(&service, options, &*cancel)?,
             };
             if occasion == Occasion::Age {
                 let effect = prepared.preview()?;
@@ -102,19 +104,24 @@ impl BackgroundRebase {
             }
             // The commit holds up snapshots for as long as it takes to rewrite the rest.
             for _ in 0..limits::REBASE_ROUNDS_MAX {
-                if prepared.catch_up(&cancel)? <= 1 {
+                if prepared.catch_up(&*cancel)? <= 1 {
                     break;
                 }
             }
             Ok(prepared)
         };
         let thread = thread::Builder::new().name("rebase".to_owned()).spawn(prepare)?;
-        Ok(Self { occasion, cancelled, hurry, key, staging, thread: Some(thread) })
+        Ok(Self { occasion, interruption, hurry, key, staging, thread: Some(thread) })
     }
 
     /// Whether the service's key has changed since the rebase began, so that another rebase must follow it.
     pub(super) fn has_old_key(&self, store: &Store, service: &ServiceName) -> bool {
         self.key != sealing_key(store, service)
+    }
+
+    /// Stops its work for a moment.
+    pub(super) fn pause(&self) {
+        self.interruption.pause();
     }
 
     /// Stops waiting for the peers.
@@ -139,12 +146,12 @@ impl BackgroundRebase {
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
-        self.cancelled.load(Ordering::Acquire)
+        self.interruption.is_cancelled()
     }
 
     /// Cancels the rebase without waiting for it.
     pub(super) fn cancel(&self) {
-        self.cancelled.store(true, Ordering::Release);
+        self.interruption.cancel();
         self.hurry();
     }
 }

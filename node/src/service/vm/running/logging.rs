@@ -10,6 +10,7 @@ use std::{io, thread};
 use sustain_base::error_chain;
 use sustain_failover::pacing::Taken;
 use sustain_failover::throttle::ThrottleCause;
+use sustain_log::limits::{CACHED_CHUNKS_MAX, TAIL_BYTES_DUE};
 use sustain_log::{Leader, Overlay};
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::PushReport;
@@ -200,6 +201,7 @@ impl Running {
         self.finish_saving(Duration::ZERO, reports);
         self.advance_leaving(reports);
         self.advance_coverage(reports);
+        self.yield_rebase(reports);
         if self.is_on_trial() {
             return;
         }
@@ -235,9 +237,14 @@ impl Running {
     fn has_large_changes(&self) -> bool {
         let is_idle = self.throttle.is_unattended(self.clock.now_ms()) && !self.recording.coverage.has_cuts();
         let is_disk_only = matches!(self.recording.coverage, Coverage::Disk);
+        let sharers = self.log().sharers();
+        let fills_share = |overlay: &Overlay| {
+            overlay.unsaved_chunks() >= limits::DISK_UNSAVED_CHUNKS_DUE / sharers
+                || overlay.tail_bytes() >= TAIL_BYTES_DUE / sharers
+        };
         let is_large = |recorder: &Recorder| {
             self.recording.trimmed_bytes >= limits::COPIED_BYTES_CALM
-                || (is_disk_only && recorder.overlay.unsaved_chunks() >= limits::DISK_UNSAVED_CHUNKS_DUE)
+                || (is_disk_only && fills_share(&recorder.overlay))
                 || if is_idle {
                     recorder.overlay.is_large_for_idle_guest()
                 } else {
@@ -380,9 +387,10 @@ impl Running {
         let outcome = pushed.map(|(push, changes)| {
             if let Some(recorder) = &mut *self.recording.lock() {
                 recorder.overlay.saved(changes);
-                if matches!(self.recording.coverage, Coverage::Disk) {
-                    recorder.overlay.shrink_cache(limits::DISK_CACHED_CHUNKS_MAX);
-                }
+                let is_disk_only = matches!(self.recording.coverage, Coverage::Disk);
+                let chunks_max =
+                    if is_disk_only { limits::DISK_CACHED_CHUNKS_MAX } else { CACHED_CHUNKS_MAX };
+                recorder.overlay.shrink_cache(chunks_max / self.log().sharers());
             }
             // A head that was merged after this snapshot began belongs to the next one.
             if self.merged == merged {

@@ -10,6 +10,7 @@ mod logging;
 mod read_back;
 mod space;
 mod throttling;
+mod yielding;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ use self::logging::Saving;
 use self::read_back::ReadBack;
 use self::space::Writing;
 use self::throttling::BootHold;
+use self::yielding::Yielding;
 use super::backfill::Remainder;
 use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
@@ -168,6 +170,7 @@ pub(super) struct Running {
     /// The snapshot from which a restored VM reads on demand.
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
+    yielding: Yielding,
     collecting: Collecting,
     /// When to look next for a key change that needs a rebase.
     key_step_ms: u64,
@@ -234,6 +237,7 @@ impl Running {
             damage: Damage::default(),
             backing,
             rebase: None,
+            yielding: Yielding::default(),
             collecting: Collecting::new(),
             key_step_ms: 0,
             recording: Recording::new(),
@@ -248,6 +252,7 @@ impl Running {
             writing,
             read_back: ReadBack::default(),
         };
+        running.begin_generation();
         if parent.is_none() {
             running.begin_boot();
         }
@@ -715,6 +720,10 @@ impl Running {
         self.follow(report.snapshot, report.base.unwrap_or(report.snapshot), true);
         self.writing.snapshot_stored(report);
         self.generation.taken();
+        if report.base.is_none() {
+            self.begin_generation();
+        }
+        self.measure_generation();
         self.pacer.taken(taken);
     }
 
@@ -790,6 +799,10 @@ impl Running {
             return;
         }
         if !self.is_rebase_due() {
+            return;
+        }
+        self.yielding.is_deferred = self.should_rebase_yield();
+        if self.yielding.is_deferred {
             return;
         }
         let promoted = self.newest_durable();
@@ -894,6 +907,7 @@ impl Running {
                 let delta_bytes = self.growth().map_or(0, |growth| growth.delta_bytes);
                 self.generation.rebased(following, delta_bytes);
                 self.writing.delta_bytes = delta_bytes;
+                self.begin_generation();
                 let newest = self.parent.unwrap_or(report.base);
                 let (dropped, staging) = (report.dropped.len(), rebase.staging());
                 reports.push(VmReport::Rebased { base: report.base, newest, dropped, staging });

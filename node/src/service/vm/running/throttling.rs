@@ -102,6 +102,7 @@ impl Running {
             return None;
         }
         let awaits_saving = self.awaits_saving();
+        let rebasing_chunks = self.rebasing_chunks();
         // A cut that is being encoded would be missing from both the backlog and the writes.
         let recorder = self.recording.lock();
         Some(WriteLoad {
@@ -111,6 +112,8 @@ impl Running {
             sends_memory: matches!(self.recording.coverage, Coverage::Loading { .. }),
             has_ranges: self.is_streaming(),
             is_bulk: recorder.as_ref().is_some_and(|recorder| recorder.is_bulk),
+            rebasing_chunks,
+            sharers: self.log().sharers() as u64,
         })
     }
 
