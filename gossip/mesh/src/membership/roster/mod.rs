@@ -18,6 +18,7 @@
 pub(crate) mod deferred;
 pub(super) mod facts;
 pub mod file;
+#[cfg_attr(not(any(test, feature = "testing")), expect(unreachable_pub, reason = "only tests export it"))]
 pub(super) mod statement;
 #[cfg(test)]
 mod tests;

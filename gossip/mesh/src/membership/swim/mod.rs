@@ -20,7 +20,9 @@
 //! - A node that restarts or was declared down takes an incarnation above any that others know.
 
 pub(super) mod config;
+#[cfg_attr(not(any(test, feature = "testing")), expect(unreachable_pub, reason = "only tests export it"))]
 pub(super) mod incarnation;
+#[cfg_attr(not(any(test, feature = "testing")), expect(unreachable_pub, reason = "only tests export it"))]
 pub(super) mod packet;
 #[cfg(test)]
 mod tests;
