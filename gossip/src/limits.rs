@@ -312,9 +312,9 @@ pub(crate) const LINK_SAMPLE_BYTES: u64 = 1 << 20;
 pub(crate) const LINK_SAMPLE_TIME: Duration = Duration::from_millis(100);
 
 /// How long a link counts as fast, and as slow. A sample takes at most 0.2 % of the time of a link that stays slow.
-pub(crate) const FAST_LINK_KEPT: Duration = Duration::from_secs(20);
-pub(crate) const SLOW_LINK_KEPT_MIN: Duration = Duration::from_millis(500);
-pub(crate) const SLOW_LINK_KEPT_MAX: Duration = Duration::from_secs(60);
+pub(crate) const FAST_LINK_KEPT_MS: u64 = 20_000;
+pub(crate) const SLOW_LINK_KEPT_MS_MIN: u64 = 500;
+pub(crate) const SLOW_LINK_KEPT_MS_MAX: u64 = 60_000;
 
 /// The packs for which a replica remembers that it has tried.
 pub(crate) const REPRODUCTIONS_KEPT: usize = 256;

@@ -508,7 +508,10 @@ pub(crate) const BUSY_LOG_BYTES: u64 = 4 << 20;
 pub(crate) const BUSY_LOG_PERIOD_MS: u64 = 2_000;
 pub(crate) const BUSY_LOG_KEPT_MS: u64 = 30_000;
 
-/// The most parts of that budget. A smaller part would not hold one cut.
+/// The growth of a log in that time from which its link may be fast enough for downloads: 34 Mbit/s.
+pub(crate) const RAPID_LOG_BYTES: u64 = 8 << 20;
+
+/// The most parts of the budget. A smaller part would not hold one cut.
 pub(crate) const MEMORY_SHARERS_MAX: usize = 8;
 
 /// The address space that is reserved for a message of a log before its bytes arrive. It suffices for a cut.

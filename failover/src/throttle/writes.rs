@@ -123,8 +123,8 @@ impl Throttle {
         let tail_bytes = if is_bulk { backlog.tail_bytes } else { 0 };
         let is_full =
             awaits_saving || backlog.copied_bytes >= copied_bytes_max || tail_bytes >= TAIL_BYTES_FULL;
-        // Writes fill a delta faster than a rebase rewrites the chunks of scattered ones. The snapshot that finds the delta
-        // full must write a base itself, and all writes would wait for that.
+        // Writes fill a delta faster than a rebase rewrites the chunks of scattered ones. The snapshot that finds
+        // the delta full must write a base itself, and all writes would wait for that.
         let delta_chunks = rebasing_chunks.min(DELTA_CHUNKS_MAX / 32 * 31);
         let pause = pause_at(backlog.copied_bytes, copied_bytes_max)
             .max(pause_at(tail_bytes, TAIL_BYTES_FULL))

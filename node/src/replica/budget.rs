@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use sustain_proto::ServiceName;
 
-use crate::limits::{BUSY_LOG_BYTES, BUSY_LOG_KEPT_MS, BUSY_LOG_PERIOD_MS, MEMORY_SHARERS_MAX};
+use crate::limits::{
+    BUSY_LOG_BYTES, BUSY_LOG_KEPT_MS, BUSY_LOG_PERIOD_MS, MEMORY_SHARERS_MAX, RAPID_LOG_BYTES,
+};
 
 #[derive(Debug, Default)]
 struct Activity {
@@ -16,6 +18,7 @@ struct Activity {
     since_ms: u64,
     bytes: u64,
     busy_until_ms: u64,
+    rapid_until_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -35,6 +38,14 @@ impl MemoryBudget {
         if activity.bytes >= BUSY_LOG_BYTES {
             activity.busy_until_ms = now_ms + BUSY_LOG_KEPT_MS;
         }
+        if activity.bytes >= RAPID_LOG_BYTES {
+            activity.rapid_until_ms = now_ms + 2 * BUSY_LOG_PERIOD_MS;
+        }
+    }
+
+    /// Whether a service's log has just grown faster than a household's uplink allows.
+    pub(super) fn is_rapid(&self, now_ms: u64, service: &ServiceName) -> bool {
+        self.logs.get(service).is_some_and(|activity| now_ms < activity.rapid_until_ms)
     }
 
     pub(super) fn forget(&mut self, service: &ServiceName) {
@@ -54,6 +65,18 @@ impl MemoryBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Samples of a link of 20 Mbit/s took a seventh of it from a bulk writer.
+    #[test]
+    fn a_log_that_fills_a_slow_link_is_not_rapid() {
+        let photos = ServiceName::new("photos").unwrap();
+        for (bytes_per_ms, is_rapid) in [(2_500, false), (8_000, true)] {
+            let mut budget = MemoryBudget::default();
+            (0..10_000).for_each(|now_ms| budget.appended(now_ms, &photos, bytes_per_ms));
+            assert_eq!(budget.is_rapid(10_000, &photos), is_rapid);
+            assert!(!budget.is_rapid(20_000, &photos));
+        }
+    }
 
     #[test]
     fn only_services_that_write_much_share_the_budget() {

@@ -158,6 +158,11 @@ impl LogReplicas {
         self.budget.lock().sharers(boot_ms(), service)
     }
 
+    /// See [`MemoryBudget::is_rapid`].
+    pub(crate) fn is_rapid(&self, service: &ServiceName) -> bool {
+        self.budget.lock().is_rapid(boot_ms(), service)
+    }
+
     /// Snapshots have arrived, for which a replica may be waiting.
     pub(crate) fn imported(&self) {
         self.imports.send_replace(());

@@ -137,12 +137,14 @@ impl LogSource for Replayer {
         }
         let Approach::Replay(start, _) = approach else {
             let is_passed = self.replays.lock().await.get(service).is_some_and(|(it, _)| it.has(snapshot));
-            return if is_passed { InLog::Memory } else { InLog::Absent };
+            return if is_passed { InLog::Changes } else { InLog::Absent };
         };
         let store = self.store.clone();
         match spawn_blocking(move || store.manifest(start.id)).await {
-            Ok(Ok((manifest, _))) if has_memory(&manifest.regions) => InLog::Memory,
-            Ok(Ok(_)) => InLog::Disk,
+            Ok(Ok((manifest, _))) if has_memory(&manifest.regions) || !self.logs.is_rapid(service) => {
+                InLog::Changes
+            }
+            Ok(Ok(_)) => InLog::RapidDiskChanges,
             Ok(Err(_)) | Err(_) => InLog::Absent,
         }
     }

@@ -3,34 +3,30 @@
 //! A round trip says nothing about a link's rate, so the node times a sample of a pack. It gives the sample up at its
 //! deadline, and a slow link thus carries little of it.
 
-use std::time::Duration;
-
-use tokio::time::Instant;
-
-use crate::limits::{FAST_LINK_KEPT, SLOW_LINK_KEPT_MAX, SLOW_LINK_KEPT_MIN};
+use crate::limits::{FAST_LINK_KEPT_MS, SLOW_LINK_KEPT_MS_MAX, SLOW_LINK_KEPT_MS_MIN};
 
 /// The outcome of the last sample.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LinkSpeed {
     is_fast: bool,
-    sampled: Instant,
-    kept: Duration,
+    sampled_ms: u64,
+    kept_ms: u64,
 }
 
 impl LinkSpeed {
     /// A link that stays slow is sampled ever more rarely.
-    pub(super) fn sampled(now: Instant, is_fast: bool, earlier: Option<Self>) -> Self {
-        let kept = match earlier {
-            _ if is_fast => FAST_LINK_KEPT,
-            Some(Self { is_fast: false, kept, .. }) => (2 * kept).min(SLOW_LINK_KEPT_MAX),
-            _ => SLOW_LINK_KEPT_MIN,
+    pub(super) fn sampled(now_ms: u64, is_fast: bool, earlier: Option<Self>) -> Self {
+        let kept_ms = match earlier {
+            _ if is_fast => FAST_LINK_KEPT_MS,
+            Some(Self { is_fast: false, kept_ms, .. }) => (2 * kept_ms).min(SLOW_LINK_KEPT_MS_MAX),
+            _ => SLOW_LINK_KEPT_MS_MIN,
         };
-        Self { is_fast, sampled: now, kept }
+        Self { is_fast, sampled_ms: now_ms, kept_ms }
     }
 
     /// Returns none once a new sample is due.
-    pub(super) fn is_fast(&self, now: Instant) -> Option<bool> {
-        if now < self.sampled + self.kept { Some(self.is_fast) } else { None }
+    pub(super) const fn is_fast(&self, now_ms: u64) -> Option<bool> {
+        if now_ms < self.sampled_ms + self.kept_ms { Some(self.is_fast) } else { None }
     }
 }
 
@@ -40,19 +36,17 @@ mod tests {
 
     #[test]
     fn a_slow_link_is_sampled_rarely_and_a_fast_one_is_not_trusted_for_long() {
-        let start = Instant::now();
-        let mut speed = LinkSpeed::sampled(start, true, None);
-        assert_eq!(speed.is_fast(start), Some(true));
-        assert_eq!(speed.is_fast(start + FAST_LINK_KEPT), None);
+        let mut speed = LinkSpeed::sampled(0, true, None);
+        assert_eq!(speed.is_fast(0), Some(true));
+        assert_eq!(speed.is_fast(FAST_LINK_KEPT_MS), None);
 
         let mut samples = 0;
-        for second in 60..3_660 {
-            let now = start + Duration::from_secs(second);
-            if speed.is_fast(now).is_none() {
-                speed = LinkSpeed::sampled(now, false, Some(speed));
+        for now_ms in (60_000..3_660_000).step_by(1_000) {
+            if speed.is_fast(now_ms).is_none() {
+                speed = LinkSpeed::sampled(now_ms, false, Some(speed));
                 samples += 1;
             }
-            assert_eq!(speed.is_fast(now), Some(false));
+            assert_eq!(speed.is_fast(now_ms), Some(false));
         }
         assert!((60..70).contains(&samples), "{samples} samples in an hour");
     }

@@ -15,7 +15,7 @@ use sustain_base::error_chain;
 use sustain_proto::{Held, NodeId, PackId, PackRef, ServiceName};
 use sustain_store::{ForeignError, Reproduction, Store, behind};
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::link_speed::LinkSpeed;
 use crate::limits;
@@ -30,10 +30,11 @@ pub enum InLog {
     Absent,
     /// The log had collected the pack, and has given it to the store.
     Adopted,
-    /// Changes of a disk, whose replay reads each changed chunk from the store.
-    Disk,
-    /// Changes that include memory. A replay has most of those chunks already, and the hot standby needs them too.
-    Memory,
+    /// Changes of a disk that arrive so rapidly that a download may be quicker than their replay, which reads each
+    /// changed chunk from the store.
+    RapidDiskChanges,
+    /// Other changes. A replay has most chunks of a memory already, and the hot standby needs them too.
+    Changes,
 }
 
 /// This node's checkpoint logs, as a source of packs.
@@ -132,7 +133,7 @@ impl Reproducer {
     async fn is_link_fast(&self, transfers: &Transfers, primary: NodeId, pack: PackRef) -> bool {
         let mut links = self.links.lock().await;
         let earlier = links.iter().find(|(node, _)| *node == primary).map(|(_, speed)| *speed);
-        if let Some(is_fast) = earlier.and_then(|speed| speed.is_fast(Instant::now())) {
+        if let Some(is_fast) = earlier.and_then(|speed| speed.is_fast(transfers.net.now_ms())) {
             return is_fast;
         }
         if pack.bytes < limits::LINK_SAMPLE_BYTES {
@@ -143,7 +144,7 @@ impl Reproducer {
         let is_fast = matches!(timeout(limits::LINK_SAMPLE_TIME, sample).await, Ok(Ok(_)));
         tracing::debug!(peer = %primary.short(), is_fast, "sampled the link");
         links.retain(|(node, _)| *node != primary);
-        links.push_front((primary, LinkSpeed::sampled(Instant::now(), is_fast, earlier)));
+        links.push_front((primary, LinkSpeed::sampled(transfers.net.now_ms(), is_fast, earlier)));
         links.truncate(limits::REPRODUCTIONS_KEPT);
         is_fast
     }
@@ -153,8 +154,8 @@ impl Reproducer {
         let Some(log) = self.log.get() else { return false };
         match log.find(&origin.service, origin.snapshot, pack).await {
             InLog::Absent | InLog::Adopted => false,
-            InLog::Disk if self.is_link_fast(transfers, origin.primary, pack).await => false,
-            InLog::Disk | InLog::Memory => log.replay(&origin.service, origin.snapshot).await,
+            InLog::RapidDiskChanges if self.is_link_fast(transfers, origin.primary, pack).await => false,
+            InLog::RapidDiskChanges | InLog::Changes => log.replay(&origin.service, origin.snapshot).await,
         }
     }
 
