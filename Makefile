@@ -142,7 +142,7 @@ appliance-disk:
 .PHONY: demo
 demo: ## Kill the primary of a five-node cluster and watch its VM fail over
 	@echo "make demo installs missing packages, builds a small guest and snapctl, and then shows a failover."
-	@echo "On two cores, this takes about 12 minutes the first time, and less than a minute afterwards."
+	@echo "On two cores, this takes 6 to 12 minutes the first time, and less than a minute afterwards."
 	dev/scripts/with-setup $(BUILD)
 	$(TARGET_DIR)/debug/snapctl demo
 
@@ -196,7 +196,7 @@ only: setup ## Run the gate's tests whose names contain NAME=TEXT
 .PHONY: test
 test: ## Set up, lint and run the gate's tests
 	@echo "make test installs missing packages, builds a small guest and the tests, and runs them and the lints."
-	@echo "On two cores, this takes about 40 minutes the first time, 30 after make demo, and 17 after a change."
+	@echo "On two cores, this takes 26 to 40 minutes the first time, 20 to 30 after make demo, and 17 after a change."
 	@dev/scripts/gate $(TARGET_DIR) $(CARGO_FLAGS)
 
 ##@ The slow tier (most parts need root and cargo-nextest)
