@@ -1,9 +1,10 @@
 //! Copies an archived snapshot into a store. The archive is only read.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use sustain_proto::{PackId, SnapshotId, needed_keys};
+use sustain_base::for_each_ahead;
+use sustain_proto::{PackId, PackRef, SnapshotId, needed_keys};
 use sustain_store::Store;
 
 use crate::error::ArchiveError;
@@ -91,21 +92,26 @@ impl Fetch<'_> {
             let total = done + missing.iter().map(|pack| pack.bytes).sum::<u64>();
             let ids: Vec<PackId> = missing.iter().map(|pack| pack.id).collect();
             self.store.expect_packs(&ids, &[]);
-            for pack in missing {
-                (self.progress)(done, total)?;
+            let kept = |pack: PackId| self.kept.map(|directory| directory.join(format!("{pack}.pack")));
+            let files = missing.into_iter().map(|pack| (pack, kept(pack.id)));
+            let get = |(pack, kept): (PackRef, Option<PathBuf>)| {
                 let object = Object::Pack(pack.id);
-                let kept = self.kept.map(|directory| directory.join(format!("{}.pack", pack.id)));
-                let contents = match kept.as_ref().map(fs::read) {
+                let contents = match kept.map(fs::read) {
                     Some(Ok(contents)) if object.is_intact(&contents) => contents,
                     _ => series.get(&object)?,
                 };
+                Ok((pack, contents))
+            };
+            for_each_ahead(files, 1, get, |(pack, contents)| {
+                (self.progress)(done, total)?;
                 store_pack(self.store, pack.id, &contents)?;
-                if let Some(kept) = kept {
+                if let Some(kept) = kept(pack.id) {
                     // The caller removes what remains in that directory.
                     let _ = fs::remove_file(kept);
                 }
                 done += pack.bytes;
-            }
+                Ok::<_, ArchiveError>(())
+            })?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use sustain_base::for_each_ahead;
 use sustain_proto::{
     Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest, needed_keys,
 };
@@ -418,11 +419,14 @@ impl Writer<'_, '_> {
         missing.retain(|pack| self.series.objects.get(&Object::Pack(pack.id)) != Some(&pack.bytes));
         let total = missing.iter().map(|pack| pack.bytes).sum();
         let mut done = 0;
-        for pack in missing {
+        let store = self.upload.store;
+        let read = |pack: PackRef| Ok((pack, read_pack(store, pack.id)?));
+        for_each_ahead(missing, 1, read, |(pack, contents)| {
             (self.upload.progress)(done, total);
-            self.put(Object::Pack(pack.id), read_pack(self.upload.store, pack.id)?)?;
+            self.put(Object::Pack(pack.id), contents)?;
             done += pack.bytes;
-        }
+            Ok::<_, ArchiveError>(())
+        })?;
         self.pack_bytes += total;
         for (file, contents) in self.upload.definitions {
             self.put_if_different(Object::Definition { snapshot, file: file.clone() }, contents)?;

@@ -1,5 +1,7 @@
-//! What several crates share and none owns: error chains, durable files, mount tables and limits on rates.
+//! What several crates share and none owns: error chains, files, mount tables, pipelines and limits on rates.
 
+mod ahead;
+mod bulk_writer;
 mod chain;
 mod close;
 mod delay_window;
@@ -8,6 +10,8 @@ mod mount_table;
 mod rate;
 mod replace;
 
+pub use ahead::for_each_ahead;
+pub use bulk_writer::{BulkWriter, write_bulk};
 pub use chain::error_chain;
 pub use close::{close_file, finish_file};
 pub use delay_window::DelayWindow;

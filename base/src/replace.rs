@@ -7,6 +7,7 @@ use std::path::Path;
 
 use tempfile::{Builder, NamedTempFile};
 
+use crate::bulk_writer::write_bulk;
 use crate::finish_file;
 
 /// Who may use a file.
@@ -35,14 +36,15 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let open = |name: &Path| File::options().write(true).create(true).truncate(true).mode(0o600).open(name);
     let name = path.file_name().unwrap_or_default();
     let temporary = Builder::new().prefix(name).rand_bytes(0).suffix(".new").make_in(parent(path), open)?;
-    commit(temporary, bytes, path)
+    write_bulk(temporary.as_file(), 0, bytes)?;
+    commit(temporary, path)
 }
 
 /// Replaces a file that other processes or users may also write, through a temporary file with a random name.
 ///
 /// # Errors
 /// As [`replace_file`], or if this process may not give the file to its owner.
-pub fn replace_shared_file(path: &Path, contents: impl Read, access: Access) -> io::Result<()> {
+pub fn replace_shared_file(path: &Path, mut contents: impl Read, access: Access) -> io::Result<()> {
     let open = |name: &Path| File::options().write(true).create_new(true).mode(0o600).open(name);
     let temporary = Builder::new().make_in(parent(path), open)?;
     let file = temporary.as_file();
@@ -52,7 +54,8 @@ pub fn replace_shared_file(path: &Path, contents: impl Read, access: Access) -> 
         fchown(file, Some(user), Some(group))?;
     }
     file.set_permissions(Permissions::from_mode(access.mode))?;
-    commit(temporary, contents, path)
+    io::copy(&mut contents, &mut temporary.as_file())?;
+    commit(temporary, path)
 }
 
 /// Makes the name of a new file durable.
@@ -64,8 +67,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 /// After an error the temporary file is removed, because it would keep a full disk full.
-fn commit(temporary: NamedTempFile, mut contents: impl Read, path: &Path) -> io::Result<()> {
-    io::copy(&mut contents, &mut temporary.as_file())?;
+fn commit(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     finish_file(temporary.as_file())?;
     temporary.into_temp_path().persist(path)?;
     sync_parent(path)

@@ -25,6 +25,18 @@ pub struct Space {
     pub free_bytes: u64,
 }
 
+impl Space {
+    fn kept_bytes(self) -> u64 {
+        (self.total_bytes / KEPT_FREE_DIVISOR).min(KEPT_FREE_BYTES_MAX)
+    }
+
+    /// Whether less is free than a cache leaves.
+    #[must_use]
+    pub fn is_short(self) -> bool {
+        self.free_bytes < self.kept_bytes()
+    }
+}
+
 /// Follows the free space of a file system. btrfs and ZFS report what an eviction has freed only after their next
 /// commit, and the same shortfall must not be evicted again meanwhile.
 #[derive(Debug, Default)]
@@ -43,7 +55,7 @@ impl Evictor {
             self.unreported_bytes = 0;
         }
         self.free_bytes = space.free_bytes;
-        let kept_bytes = (space.total_bytes / KEPT_FREE_DIVISOR).min(KEPT_FREE_BYTES_MAX);
+        let kept_bytes = space.kept_bytes();
         let is_scarce = space.free_bytes < kept_bytes / 2;
         let cached_bytes_min = if is_scarce { SCARCE_CACHED_BYTES_MIN } else { CACHED_BYTES_MIN };
         // Writes can hide a rise, so the count may be too high. It must not let the disk fill.

@@ -157,6 +157,12 @@ impl Store {
         query::snapshots_known(&self.parts.catalog, service)
     }
 
+    /// Whether a snapshot is in this store, and is marked as held by enough other nodes.
+    #[must_use]
+    pub fn is_durable(&self, id: SnapshotId) -> bool {
+        self.parts.catalog.state().snapshots.get(&id).is_some_and(|snapshot| snapshot.level.is_some())
+    }
+
     /// Returns a snapshot's manifest, both decoded and encoded.
     ///
     /// # Errors
@@ -287,10 +293,10 @@ impl Store {
     }
 
     /// Receives a pack from a file on the store's file system, which must never be written again. The two share their
-    /// data if the file system has links.
+    /// data if the file system has links. The file's writer must have checked the pack's hash, which is not read again.
     ///
     /// # Errors
-    /// If the file is not that pack, or the disk is full or fails.
+    /// If the file has another size or a damaged directory, or the disk is full or fails.
     pub fn adopt_pack(&self, pack: PackRef, source: &Path) -> Result<(), ImportError> {
         receive::pack::adopt_pack(&self.parts.catalog, pack, source)
     }

@@ -75,11 +75,10 @@ pub use spec::{
     MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress, MachineSpec, OutputHold, PortForward, Reach,
     SharedHold, SpecError,
 };
-pub use sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
+pub use sys::confinement::{Gap, confinement_gaps, is_readable_when_confined};
 pub use sys::console::CONSOLE_FILE;
-pub use sys::host::{memory_available, memory_of_vm};
+pub use sys::host::{memory_available, memory_of_process, memory_of_vm};
 pub use sys::label::is_peer_unconfined;
 pub use sys::space_reserve::SpaceReserve;
 pub use sys::temp_file::nameless_file;
 pub use sys::test_switch::is_test_switch_on;
-pub use sys::tool::tool_confinement;

@@ -345,6 +345,11 @@ pub(crate) const IMAGE_RANGES_MAX: usize = 1 << 20;
 /// The most ranges in one eviction, which fit into a control message.
 pub(crate) const EVICTED_RANGES_MAX: usize = 1_024;
 
+/// Bulk data consists of runs of at least the first size, which add up to the second in one layer. Less is not worth
+/// opening a snapshot.
+pub(crate) const BULK_RUN_BYTES_MIN: u64 = 1 << 20;
+pub(crate) const BULK_LAYER_BYTES_MIN: u64 = 8 << 20;
+
 /// The part of a disk that is searched at once for data to evict. Its map has one page, and is read without seeking.
 pub(crate) const EVICTION_WINDOW_BYTES: u64 = 64 << 20;
 

@@ -1,7 +1,6 @@
 //! `snapctl cat`: prints bytes of a snapshot's region.
 
 use clap::Args;
-use sustain_base::error_chain;
 use sustain_inspect::{CatError, cat};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
@@ -54,6 +53,5 @@ pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Res
         }
         Err(error @ CatError::Outside { .. }) => Err(Failure::new(exit::USAGE, error.to_string())
             .with_hint("reduce --offset or --length, or omit --length to read to the end")),
-        Err(error) => Err(Failure::new(exit::FAILURE, error_chain(&error))),
     }
 }

@@ -87,7 +87,7 @@ impl Counter {
 #[ignore = "needs root; make test-sync runs it"]
 fn guests_spread_over_survivors_that_each_have_room_for_one() {
     let mut cluster = Cluster::planned(3, &[]);
-    start_with_limited_standbys(&mut cluster, 1_300);
+    start_with_limited_standbys(&mut cluster, 1_700);
     (0..3).for_each(|node| cluster.wait_for_peers(node));
     let mut counter = Counter { cluster, timeout: TIMEOUT };
     counter.add_service(SERVICE, &["--memory=512M", "--forward=8080"]);
@@ -95,6 +95,10 @@ fn guests_spread_over_survivors_that_each_have_room_for_one() {
         counter.add_service("second", &["--memory=512M", "--forward=8081:8080", "--durability=async"]);
     assert!(!second.contains("lack the memory"), "{second}");
     counter.wait_for_all_verdicts("survives the loss of any one node");
+    // A guest would still fit, but not the daemon's own memory beside it.
+    set_available(&counter, 1_100);
+    counter.wait_for_all_verdicts("lack the memory");
+    set_available(&counter, 1_700);
 
     let third = counter.add_service("third", &["--memory=512M", "--forward=8082:8080"]);
     assert!(third.contains("lack the memory"), "{third}");

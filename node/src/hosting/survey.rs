@@ -9,7 +9,7 @@ use std::time::Duration;
 use sustain_failover::space::Trend;
 use sustain_gossip::Cluster;
 use sustain_store::{RESERVE_BYTES_MIN, Store};
-use sustain_vmdriver::{memory_available, memory_of_vm};
+use sustain_vmdriver::{memory_available, memory_of_process, memory_of_vm};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use walkdir::WalkDir;
@@ -17,6 +17,7 @@ use walkdir::WalkDir;
 use super::messages::Question;
 use super::{Hosting, Prospect, Tenant};
 use crate::clock::{Monotonic, shared_ticks};
+use crate::limits::NODE_MEMORY_BYTES;
 
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
@@ -104,8 +105,11 @@ impl Hosting {
         }
         let tenants: Vec<Tenant> = self.state.lock().tenants.values().cloned().collect();
         let used = |it: &Tenant| it.pid.map_or(it.hot_bytes, memory_of_vm).min(it.needed_bytes);
-        let measure =
-            move || Some(tenants.iter().map(used).fold(memory_available().ok()?, u64::saturating_add));
+        let measure = move || {
+            let without_vms = tenants.iter().map(used).fold(memory_available().ok()?, u64::saturating_add);
+            let unused_budget = NODE_MEMORY_BYTES.saturating_sub(memory_of_process(std::process::id()));
+            Some(without_vms.saturating_sub(unused_budget))
+        };
         let capacity_bytes = spawn_blocking(measure).await.unwrap_or_default();
         self.state.lock().own.capacity_bytes = capacity_bytes;
     }

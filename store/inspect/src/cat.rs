@@ -2,9 +2,9 @@
 
 use std::io::{self, Write};
 use std::ops::Range;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 
+use sustain_base::for_each_ahead;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{RegionName, chunk_bytes_at};
 use sustain_store::{ChunkRead, SnapshotReader};
@@ -44,9 +44,6 @@ pub enum CatError {
     /// Writing the output failed.
     #[error("could not write the output")]
     Write(#[source] io::Error),
-    /// A decoder thread could not be started, or exited early.
-    #[error("a decoder thread failed")]
-    Thread(#[source] io::Error),
 }
 
 /// A decoded range of a region.
@@ -69,36 +66,14 @@ pub fn cat(
     out: &mut dyn Write,
 ) -> Result<u64, CatError> {
     let range = range(reader, region, offset, length)?;
-    let bytes = range.end - range.start;
-    let pieces = piece_count(&range);
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let threads = cores.min(limits::CAT_THREADS_MAX).min(usize::try_from(pieces).unwrap_or(usize::MAX));
-    if threads <= 1 {
-        for number in 0..pieces {
-            write(out, read(reader, region, piece(&range, number))?).map_err(CatError::Write)?;
-        }
-        return Ok(bytes);
-    }
-    thread::scope(|scope| {
-        let mut queues: Vec<Receiver<Result<Piece, ChunkFault>>> = Vec::new();
-        for number in 0..threads {
-            let (sender, receiver) = sync_channel(limits::CAT_QUEUE_PIECES);
-            let range = range.clone();
-            let assigned = (number as u64..pieces).step_by(threads).map(move |number| piece(&range, number));
-            let decode = move || decode(reader, region, assigned, &sender);
-            thread::Builder::new()
-                .name("cat".to_owned())
-                .spawn_scoped(scope, decode)
-                .map_err(CatError::Thread)?;
-            queues.push(receiver);
-        }
-        for number in 0..pieces {
-            let died = |_| CatError::Thread(io::Error::other("a thread ended early"));
-            let piece = queues[number as usize % threads].recv().map_err(died)??;
-            write(out, piece).map_err(CatError::Write)?;
-        }
-        Ok(bytes)
-    })
+    for_each_ahead(
+        0..piece_count(&range),
+        cores.min(limits::CAT_THREADS_MAX) + 1,
+        |number| Ok(read(reader, region, piece(&range, number))?),
+        |piece| write(out, piece).map_err(CatError::Write),
+    )?;
+    Ok(range.end - range.start)
 }
 
 /// Validates the requested range against the region.
@@ -133,22 +108,6 @@ const fn piece_count(range: &Range<u64>) -> u64 {
 fn piece(range: &Range<u64>, number: u64) -> Range<u64> {
     let start = (range.start / PIECE_BYTES + number) * PIECE_BYTES;
     range.start.max(start)..range.end.min(start + PIECE_BYTES)
-}
-
-fn decode(
-    reader: &SnapshotReader,
-    region: &RegionName,
-    pieces: impl Iterator<Item = Range<u64>>,
-    sender: &SyncSender<Result<Piece, ChunkFault>>,
-) {
-    for piece in pieces {
-        let read = read(reader, region, piece);
-        let failed = read.is_err();
-        // The receiver is dropped when the writer fails.
-        if sender.send(read).is_err() || failed {
-            return;
-        }
-    }
 }
 
 fn read(reader: &SnapshotReader, region: &RegionName, range: Range<u64>) -> Result<Piece, ChunkFault> {

@@ -49,9 +49,6 @@ pub const DAMAGES_MAX: usize = 1_024;
 /// Maximum decoder threads for `cat` and `diff`. Four outpace a pipe's reader.
 pub const CAT_THREADS_MAX: usize = 4;
 
-/// Decoded 1 MiB pieces that each thread may queue for the writer.
-pub const CAT_QUEUE_PIECES: usize = 2;
-
 /// Maximum block groups of a file system: 16 TiB with 4 KiB blocks.
 pub const EXT4_GROUPS_MAX: u64 = 1 << 17;
 

@@ -76,7 +76,7 @@ impl PackReceiver {
             let PackRef { id, bytes: bytes_max } = self.expected;
             return Err(ImportError::PackTooLarge { id, bytes: total, bytes_max });
         }
-        self.file.file().write_at(self.written, bytes).during("write", self.file.path())?;
+        self.file.file().write_bulk(self.written, bytes).during("write", self.file.path())?;
         self.hasher.update(bytes);
         self.written = total;
         Ok(())

@@ -140,6 +140,14 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Any I/O error.
     fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()>;
 
+    /// Like [`DiskFile::write_at`], for data that is not read soon. It may bypass the kernel's cache.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn write_bulk(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.write_at(offset, buf)
+    }
+
     /// Truncates the file or extends it with zeros.
     ///
     /// # Errors
@@ -280,6 +288,10 @@ impl DiskFile for RealFile {
 
     fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
         self.0.write_all_at(buf, offset)
+    }
+
+    fn write_bulk(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        sustain_base::write_bulk(&self.0, offset, buf)
     }
 
     fn set_bytes(&self, bytes: u64) -> io::Result<()> {

@@ -11,7 +11,9 @@ use super::ranges::union;
 use super::storage::layer::paths;
 use super::storage::lazy::CACHE;
 use super::storage::stack::LOWER;
-use crate::limits::{EVICTED_RANGES_MAX, EVICTION_WINDOW_BYTES, EVICTION_WINDOWS_MAX};
+use crate::limits::{
+    BULK_LAYER_BYTES_MIN, BULK_RUN_BYTES_MIN, EVICTED_RANGES_MAX, EVICTION_WINDOW_BYTES, EVICTION_WINDOWS_MAX,
+};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -20,6 +22,31 @@ pub(super) fn occupied_bytes(dir: &Path, image: Option<&Path>) -> u64 {
     let files = [paths(dir, LOWER).1, paths(dir, CACHE).1];
     let all = files.iter().map(|file| file.as_path()).chain(image);
     all.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()
+}
+
+/// The bulk data of a frozen layer. It is evicted instead of being folded, if its snapshot is stored in time.
+#[derive(Debug)]
+pub(super) struct Bulk {
+    pub(super) layer: u64,
+    /// Ascending ranges of whole chunks.
+    pub(super) ranges: Vec<Range<u64>>,
+    pub(super) is_stored: bool,
+}
+
+impl Bulk {
+    /// Finds the bulk data among the ranges in which a layer has data.
+    pub(super) fn of(layer: u64, data: &[Range<u64>]) -> Option<Self> {
+        let mut ranges = union(data, &[]);
+        for range in &mut ranges {
+            *range = range.start.next_multiple_of(CHUNK)..range.end / CHUNK * CHUNK;
+        }
+        ranges.retain(|range| range.end >= range.start + BULK_RUN_BYTES_MIN);
+        ranges.truncate(EVICTED_RANGES_MAX);
+        if ranges.iter().map(|range| range.end - range.start).sum::<u64>() < BULK_LAYER_BYTES_MIN {
+            return None;
+        }
+        Some(Self { layer, ranges, is_stored: false })
+    }
 }
 
 /// Ranges of whole chunks, and the space that they occupy.
@@ -93,6 +120,13 @@ mod tests {
 
     fn chunks(ranges: &[Range<u64>]) -> std::collections::BTreeSet<u64> {
         ranges.iter().flat_map(|range| range.start / CHUNK..range.end.div_ceil(CHUNK)).collect()
+    }
+
+    #[test]
+    fn bulk_data_consists_of_the_whole_chunks_of_long_runs() {
+        let data = [0..4_096, 8_192..100 * CHUNK, 100 * CHUNK..200 * CHUNK + 4_096, 300 * CHUNK..315 * CHUNK];
+        assert_eq!(Bulk::of(1, &data).unwrap().ranges, Vec::from_iter(Some(CHUNK..200 * CHUNK)));
+        assert!(Bulk::of(1, &data[..2]).is_none());
     }
 
     proptest! {

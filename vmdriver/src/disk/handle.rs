@@ -12,7 +12,7 @@ use sustain_store::RegionSource;
 use super::base_image::{BaseImage, ImageChecker};
 use super::blocks::{BLOCK_SOCKET, Newest, Server};
 use super::control::message::{DiskStatus, Reply, Request, Traffic};
-use super::eviction::{Choice, Sweep, occupied_bytes};
+use super::eviction::{Bulk, Choice, Sweep, occupied_bytes};
 use super::frozen_region::{Loan, lend};
 use super::nbd::NBD_SOCKET;
 use super::overdue::Overdue;
@@ -115,6 +115,8 @@ pub struct Disk {
     has_offered_writes: bool,
     /// The frozen states that snapshots may still be reading, oldest first.
     loans: Vec<Loan>,
+    /// Set while the last frozen layer is not folded, because its snapshot may make that unnecessary.
+    bulk: Option<Bulk>,
     /// The last layer that has been released, and the last one that the server may fold.
     released: u64,
     foldable: u64,
@@ -247,6 +249,7 @@ impl Disk {
             last_writes: None,
             has_offered_writes: false,
             loans: Vec::new(),
+            bulk: None,
             released: 0,
             foldable: 0,
             supervisor,
@@ -356,6 +359,37 @@ impl Disk {
             image.free_zeroed();
         }
         Ok(data_bytes)
+    }
+
+    /// Whether the last frozen layer has bulk data, and its snapshot has been stored.
+    pub(crate) fn has_stored_bulk(&mut self) -> bool {
+        if self.bulk.is_some() {
+            self.review_loans();
+        }
+        self.loans.is_empty() && self.bulk.as_ref().is_some_and(|bulk| bulk.is_stored)
+    }
+
+    /// Lets the server fold that layer. With `stored`, it evicts the bulk data instead of copying it. That source must
+    /// be the layer's snapshot, and may move only to later ones.
+    pub(crate) fn fold_bulk(&mut self, stored: Option<Arc<dyn BlockSource>>) -> Result<(), DiskError> {
+        let is_stored = self.has_stored_bulk();
+        let Some(Bulk { layer, ranges, .. }) = self.bulk.take() else { return Ok(()) };
+        let Some(stored) = stored.filter(|stored| is_stored && stored.bytes() == self.bytes) else {
+            self.review_loans();
+            return Ok(());
+        };
+        self.sweep.get_or_insert_default();
+        self.source.replace(stored);
+        if let Some(image) = &mut self.image {
+            image.note_zeroed(&ranges);
+        }
+        let reply = self.supervisor.request(&Request::FoldEvicting { layer, ranges }, CONTROL_TIMEOUT);
+        // A server that has missed the request, or is restarted, copies the whole layer.
+        self.review_loans();
+        match reply {
+            Ok(Reply::Done) => Ok(()),
+            other => Err(unexpected("evict bulk data", other)),
+        }
     }
 
     /// Whether the disk is larger than in the last committed snapshot.
@@ -471,6 +505,7 @@ impl Disk {
 
     /// Returns the layer that the request has frozen, or `None` if the server has found that empty.
     fn send_freeze(&mut self, request: &Request) -> Result<Option<u64>, DiskError> {
+        self.fold_bulk(None)?;
         let layer = self.active;
         let was_followed = self.receiver.unfollow(layer);
         if self.streams {
@@ -528,6 +563,8 @@ impl Disk {
             (Some(writes), Some(changed)) => (writes, changed),
             (_, changed) => return Err(Box::new(FrozenDisk { source: frozen.source, changed })),
         };
+        // Ranges that cannot be listed are folded as usual.
+        self.bulk = Bulk::of(layer, &frozen.source.written().unwrap_or_default());
         let (loan, region) = lend(layer, frozen.source, changed, self.image_checker());
         self.loans.push(loan);
         self.has_offered_writes = true;
@@ -542,7 +579,14 @@ impl Disk {
         if returned.iter().any(|loan| loan.is_stored() && loan.layer + 1 == self.active) {
             self.uncommitted = Some(Vec::new());
         }
-        let foldable = self.loans.iter().map(|loan| loan.layer).fold(self.released, u64::min);
+        let mut foldable = self.loans.iter().map(|loan| loan.layer).fold(self.released, u64::min);
+        if let Some(bulk) = &mut self.bulk {
+            bulk.is_stored |= returned.iter().any(|loan| loan.is_stored() && loan.layer == bulk.layer);
+            // After a failed snapshot, nothing is worth waiting for.
+            if bulk.is_stored || self.loans.iter().any(|loan| loan.layer == bulk.layer) {
+                foldable = foldable.min(bulk.layer - 1);
+            }
+        }
         if foldable > self.foldable {
             self.foldable = foldable;
             self.supervisor.fold(foldable);

@@ -9,7 +9,8 @@
 //! ```
 //! A snapshot freezes the active layer and switches writes to a layer prepared in advance. The node reads the frozen
 //! layer directly from its files. The server then *folds* it, that is, merges it into the lowest layer. When
-//! space is short, the node *evicts* from that layer and from the base what a stored snapshot has.
+//! space is short, the node *evicts* from that layer and from the base what a stored snapshot has. Bulk data is
+//! evicted in place of its fold.
 //!
 //! **Flush semantics.** A write is acknowledged once it is in the page cache, where it survives the death of the disk
 //! server, so a flush needs no sync. A host crash would lose the data, but it also ends the VM, which resumes

@@ -238,6 +238,20 @@ pub trait Vm: Send {
         Ok(0)
     }
 
+    /// Whether the last cut has lent a disk with bulk data, and the snapshot of that cut has been stored.
+    fn has_stored_bulk(&mut self) -> bool {
+        false
+    }
+
+    /// Frees that data, which is read from `stored` from now on. That source must be the snapshot of that cut, and may
+    /// move only to later ones. Without it, the disk keeps the data like any other.
+    ///
+    /// # Errors
+    /// If the disk's server fails.
+    fn fold_bulk(&mut self, _stored: Option<Arc<dyn BlockSource>>) -> Result<(), crate::error::DiskError> {
+        Ok(())
+    }
+
     /// The memory that cuts have yet to carry, if that is known. It includes the latest writes if it is at most
     /// `few_bytes`.
     fn unsent_memory_bytes(&mut self, _few_bytes: u64) -> Option<u64> {

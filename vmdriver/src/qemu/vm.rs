@@ -208,6 +208,14 @@ impl Vm for QemuVm {
         self.chassis.disk.as_mut().map_or(Ok(0), |disk| disk.evict(stored, unsaved, bytes))
     }
 
+    fn has_stored_bulk(&mut self) -> bool {
+        self.chassis.disk.as_mut().is_some_and(Disk::has_stored_bulk)
+    }
+
+    fn fold_bulk(&mut self, stored: Option<Arc<dyn BlockSource>>) -> Result<(), DiskError> {
+        self.chassis.disk.as_mut().map_or(Ok(()), |disk| disk.fold_bulk(stored))
+    }
+
     fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {
         self.running.as_mut()?.unsent_memory_bytes(few_bytes)
     }

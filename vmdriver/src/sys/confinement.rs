@@ -44,7 +44,7 @@ const RESOLVERS: [&str; 3] = ["/run/systemd/resolve", "/run/NetworkManager", "/r
 
 /// What a confined program may do with a file, or with all files in a directory.
 #[derive(Debug, Clone, Copy)]
-pub enum Right {
+pub(crate) enum Right {
     /// It may read and execute them.
     Read,
     /// It may read and write those that exist.
@@ -70,7 +70,7 @@ impl Right {
 
 /// All that one child may reach.
 #[derive(Debug)]
-pub struct Confinement {
+pub(crate) struct Confinement {
     rules: Vec<(PathBuf, BitFlags<AccessFs>)>,
     inherited: Vec<OwnedFd>,
     pub(crate) label: Label,
@@ -106,7 +106,7 @@ impl Confinement {
     /// Allows the system's files, and a program with the libraries of its installation. A bare name is looked up in
     /// `PATH`.
     #[must_use]
-    pub fn of_program(program: impl AsRef<Path>) -> Self {
+    pub(crate) fn of_program(program: impl AsRef<Path>) -> Self {
         let mut confinement = Self {
             rules: system_paths().map(|path| (path, Right::Read.access())).collect(),
             inherited: Vec::new(),
@@ -145,7 +145,7 @@ impl Confinement {
     }
 
     /// Passes an open file to the child, and returns the path by which the child can open it.
-    pub fn pass(&mut self, file: File, right: Right) -> PathBuf {
+    pub(crate) fn pass(&mut self, file: File, right: Right) -> PathBuf {
         let path = path_of(&file);
         self.allow(&path, right);
         self.inherited.push(file.into());
@@ -179,7 +179,7 @@ impl Confinement {
     ///
     /// # Errors
     /// If the kernel has Landlock, and the rules cannot be created.
-    pub fn apply(self, command: &mut Command) -> io::Result<()> {
+    pub(crate) fn apply(self, command: &mut Command) -> io::Result<()> {
         let mut ruleset = if self.has_landlock { Some(self.ruleset()?) } else { None };
         let kept = capabilities(None)?.permitted & self.kept;
         let inheritable = capabilities(None)?.inheritable & kept;

@@ -47,8 +47,14 @@ fn is_deleted_version(target: &OsStr, path: &OsStr) -> bool {
 pub fn memory_of_vm(pid: u32) -> u64 {
     let guest_bytes =
         std::fs::metadata(format!("/proc/{pid}/fd/0")).map_or(0, |memory| memory.blocks() * 512);
+    guest_bytes + memory_of_process(pid)
+}
+
+/// The memory that a process occupies besides the pages of files, as far as it can be read.
+#[must_use]
+pub fn memory_of_process(pid: u32) -> u64 {
     let status = Process::new(pid.cast_signed()).and_then(|process| process.status());
-    guest_bytes + status.ok().and_then(|status| status.rssanon).unwrap_or(0) * 1_024
+    status.ok().and_then(|status| status.rssanon).unwrap_or(0) * 1_024
 }
 
 #[cfg(test)]

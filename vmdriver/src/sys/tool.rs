@@ -11,8 +11,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The confinement of a program that has the option `--help`. It lacks Landlock only if the program is not the
 /// system's, and needs files in other directories even for that option.
-#[must_use]
-pub fn tool_confinement(program: &str) -> Confinement {
+pub(crate) fn tool_confinement(program: &str) -> Confinement {
     let mut confinement = Confinement::of_program(program);
     if locate(program.as_ref()).is_none_or(|path| path.starts_with("/usr/bin")) {
         return confinement;

@@ -1,14 +1,14 @@
 //! `snapctl export`: writes the disk of a snapshot as an image file.
 
+mod image;
 mod qcow2;
 mod staged;
 
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use serde::Serialize;
 use sustain_base::finish_file;
 use sustain_node::admin::access::{
@@ -20,6 +20,7 @@ use sustain_proto::{RegionName, ServiceName, SnapshotId};
 use sustain_store::Progress;
 use sustain_vmdriver::{REGION_DISK, REGION_UEFI_VARIABLES};
 
+use self::image::{Format, Image};
 use self::staged::Staged;
 use crate::commands::archive::source::{ArchiveSource, Located};
 use crate::commands::files::opened::{exit_code, is_current};
@@ -68,13 +69,6 @@ pub(crate) struct ExportArgs {
     archive: ArchiveSource,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "kebab-case")]
-enum Format {
-    Qcow2,
-    Raw,
-}
-
 fn format_of(path: &Path) -> Result<Format, Failure> {
     match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
         Some("qcow2") => Ok(Format::Qcow2),
@@ -108,9 +102,6 @@ struct Report {
 
 pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let format = args.format.map_or_else(|| format_of(&args.to), Ok)?;
-    if format == Format::Qcow2 {
-        qcow2::require()?;
-    }
     let Located { scratch: _scratch, target, service, snapshot } =
         args.archive.locate(&args.source, selection, output)?;
     let mut files = vec![Destination::open(&args.to, args.confirm, output)?];
@@ -125,8 +116,16 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
     }
     let call = ExportCall::new(service.clone(), snapshot, regions);
     let (started, bar) = (Instant::now(), Bar::new("export", output.is_json()));
-    let receiver =
-        Receiver { files, format, bar: &bar, output, exported: None, received_bytes: 0, is_done: false };
+    let receiver = Receiver {
+        files,
+        images: Vec::new(),
+        format,
+        bar: &bar,
+        output,
+        exported: None,
+        received_bytes: 0,
+        is_done: false,
+    };
     let exported = receiver.run(&target, &call);
     bar.finish();
     let exported = exported?;
@@ -213,13 +212,7 @@ impl Destination {
     }
 
     /// Fails early instead of filling a file system that a running service may need.
-    fn require_space(&self, bytes: u64, format: Format) -> Result<(), Failure> {
-        let (needed, why) = match format {
-            Format::Raw => (bytes, ""),
-            Format::Qcow2 => {
-                (bytes.saturating_mul(2), ", half of it temporarily; --format raw needs half as much")
-            }
-        };
+    fn require_space(&self, needed: u64) -> Result<(), Failure> {
         let found = rustix::fs::fstatvfs(&self.staged.file).ok().filter(|found| found.f_blocks > 0);
         match found.map(|found| found.f_bavail.saturating_mul(found.f_frsize)) {
             Some(free) if free < needed => {
@@ -227,7 +220,7 @@ impl Destination {
                     (self.directory.display(), text::bytes(free), text::bytes(needed));
                 Err(Failure::new(
                     exit::FAILURE,
-                    format!("{directory} has {free} free, and the export needs {needed}{why}"),
+                    format!("{directory} has {free} free, and the export needs {needed}"),
                 )
                 .with_hint("free some space, or name a file on another file system"))
             }
@@ -239,6 +232,8 @@ impl Destination {
 /// Writes the events of an export to files, one per requested region. The first is the image.
 struct Receiver<'a> {
     files: Vec<Destination>,
+    /// The contents of the files, once their sizes are known.
+    images: Vec<Image>,
     format: Format,
     bar: &'a Bar,
     output: &'a Output,
@@ -262,14 +257,9 @@ impl Receiver<'_> {
             Failure::new(exit::UNREACHABLE, "the daemon ended the export early; nothing was written")
                 .with_hint("check that it is running, and run the command again")
         })?;
-        if let (Format::Qcow2, Some(image)) = (self.format, self.files.first_mut()) {
-            let converted =
-                Staged::create(&image.directory).map_err(|error| write_failure(&image.path, &error))?;
-            qcow2::convert(&image.staged.path(), &converted.path(), self.bar, exported.data_bytes)?;
-            image.staged = converted;
-        }
-        for file in &self.files {
-            finish_file(&file.staged.file).map_err(|error| write_failure(&file.path, &error))?;
+        for (file, image) in self.files.iter().zip(&mut self.images) {
+            let finished = image.finish().and_then(|()| finish_file(&file.staged.file));
+            finished.map_err(|error| write_failure(&file.path, &error))?;
         }
         if self.bar.cancelled() {
             return Err(interrupted());
@@ -295,22 +285,20 @@ impl Receiver<'_> {
                 if let Some(warning) = &exported.warning {
                     self.output.message(&format!("warning: {warning}"));
                 }
-                self.files
-                    .iter()
-                    .take(1)
-                    .try_for_each(|image| image.require_space(exported.data_bytes, self.format))?;
-                for (file, bytes) in self.files.iter().zip(&exported.region_bytes) {
-                    file.staged.file.set_len(*bytes).map_err(|error| write_failure(&file.path, &error))?;
+                self.files.iter().take(1).try_for_each(|image| image.require_space(exported.data_bytes))?;
+                let formats = [self.format, Format::Raw];
+                for ((file, bytes), format) in self.files.iter().zip(&exported.region_bytes).zip(formats) {
+                    let image = Image::new(format, &file.staged.file, *bytes);
+                    self.images.push(image.map_err(|error| write_failure(&file.path, &error))?);
                 }
                 self.exported = Some(exported);
             }
             ExportEvent::Data { region, offset, .. } => {
                 // Data that fits nowhere is not counted, which fails the export.
-                if let (Some(file), Some(exported)) = (self.files.get(region), &self.exported) {
-                    file.staged
-                        .file
-                        .write_all_at(data, offset)
-                        .map_err(|error| write_failure(&file.path, &error))?;
+                if let (Some(image), Some(exported)) = (self.images.get_mut(region), &self.exported) {
+                    image
+                        .write(offset, data)
+                        .map_err(|error| write_failure(&self.files[region].path, &error))?;
                     self.received_bytes += data.len() as u64;
                     self.bar.show("write", self.received_bytes, exported.data_bytes);
                 }

@@ -36,7 +36,7 @@ impl Staged {
     }
 
     /// An absolute path by which this process can open the file.
-    pub(super) fn path(&self) -> PathBuf {
+    fn path(&self) -> PathBuf {
         format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
     }
 

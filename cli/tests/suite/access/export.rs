@@ -36,8 +36,7 @@ fn an_export_is_sparse_and_equals_the_chosen_snapshot() {
     bench.push("web", &[("disk0", &disk)]);
     let read = |name: &str| fs::read(bench.path("out").join(name)).unwrap();
 
-    // qemu-img would take this name for an option or a protocol.
-    succeeds(&mut export(&bench, &["web", "--to=-nbd:a,b c.QCOW2"]));
+    succeeds(export(&bench, &["web", "--to=-nbd:a,b c.QCOW2"]).env("PATH", "/nowhere"));
     let image = bench.path("out/-nbd:a,b c.QCOW2");
     succeeds(Command::new("qemu-img").args(["check", "-f", "qcow2"]).arg(&image));
     succeeds(Command::new("qemu-img").args(["compare", "-f", "qcow2", "-F", "raw"]).arg(&image).arg(&disk));
@@ -73,7 +72,6 @@ fn a_failed_export_names_its_cause_and_leaves_the_directory_unchanged() {
     ] {
         assert_fails(&mut export(&bench, arguments), code, message);
     }
-    assert_fails(export(&bench, &["web", "--to", "web.qcow2"]).env("PATH", "/nowhere"), 1, "qemu-utils");
     let existing = bench.write("out/web.raw", b"the last good export");
     flip(&pack_of(&bench, &pushed));
     assert_fails(&mut export(&bench, &["web", "--to", "web.raw", "--yes"]), 13, "snapctl verify");

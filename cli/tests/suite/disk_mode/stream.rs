@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -42,9 +43,14 @@ impl Bench {
 
     fn start_on(mut cluster: Cluster) -> Self {
         (0..3).for_each(|node| spawn(&mut cluster, node));
+        let bench = Self::create(cluster);
+        bench.counter.wait_until_safe();
+        bench
+    }
+
+    fn create(cluster: Cluster) -> Self {
         let options = ["--durability", "disk", "--probe=http:/peek", "--disk-size=96M"];
         let counter = Counter::create(cluster, TIMEOUT, &options);
-        counter.wait_until_safe();
         Self { counter, model: vec![0; DISK_BYTES], random: StdRng::seed_from_u64(1) }
     }
 
@@ -107,6 +113,25 @@ impl Bench {
         longest
     }
 
+    /// Waits until a snapshot has all writes and its layer is gone, and returns the MiB that the lowest layer occupies.
+    fn folded_mib(&self) -> u64 {
+        let files = || fs::read_dir(self.directory()).unwrap().flatten().map(|file| file.path());
+        let mib = |path: PathBuf| path.metadata().map_or(0, |found| found.blocks() >> 11);
+        self.counter.until("the end of the folds", || {
+            let mut layers =
+                files().filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("layer-"));
+            layers.all(|path| mib(path) == 0).then_some(())
+        });
+        mib(self.directory().join("lower.data"))
+    }
+
+    fn compare(&self, client: &mut Client) {
+        for (number, expected) in self.model.chunks(1 << 20).enumerate() {
+            let found = client.read((number as u64) << 20, expected.len()).unwrap().unwrap();
+            assert!(found == expected, "MiB {number} differs\n{}", self.counter.logs());
+        }
+    }
+
     /// Writes to this many random pages.
     fn scatter(&mut self, client: &mut Client, count: usize) {
         for _ in 0..count {
@@ -120,11 +145,7 @@ impl Bench {
         assert_eq!(client.flush().unwrap(), 0);
         let killed = self.counter.kill_primary();
         self.counter.read("/peek");
-        let mut client = self.connect();
-        for (number, expected) in self.model.chunks(1 << 20).enumerate() {
-            let found = client.read((number as u64) << 20, expected.len()).unwrap().unwrap();
-            assert!(found == expected, "MiB {number} differs\n{}", self.counter.logs());
-        }
+        self.compare(&mut self.connect());
         spawn(&mut self.counter, killed as u8);
         self.counter.wait_for_voters(3);
     }
@@ -169,6 +190,39 @@ fn guest_disk_is_flushed_without_a_layer_and_discarded_by_ranges() {
     }
     bench.zero(&mut client, START + 4_096, 39 << 20);
     bench.fail_over(client);
+}
+
+#[test]
+fn guest_bulk_data_is_read_from_the_store_without_a_second_copy() {
+    let mut bench = Bench::start();
+    let mut client = bench.connect();
+    // The second pass replaces data that is in the lowest layer, in the store and in the reader's cache.
+    for mebibytes in [1..40, 2..30] {
+        bench.fill(&mut client, mebibytes);
+        bench.scatter(&mut client, 20);
+        bench.folded_mib();
+        bench.compare(&mut client);
+    }
+    // A periodic snapshot may have cut off a part that is too small.
+    let folded_mib = bench.folded_mib();
+    assert!(folded_mib < 30, "the disk keeps {folded_mib} of 39 MiB\n{}", bench.counter.logs());
+    let daemon = bench.counter.nodes[bench.counter.primary()].as_ref().unwrap();
+    assert_eq!(kill_disk_servers(Pid::from_child(daemon)), 1);
+    client = bench.connect();
+    bench.change(&mut client, 50);
+    bench.compare(&mut client);
+    bench.fail_over(client);
+}
+
+#[test]
+#[ignore = "make test-disk runs it"]
+fn guest_bulk_data_keeps_its_second_copy_while_no_other_node_has_it() {
+    let mut cluster = Cluster::planned(1, &[]);
+    spawn(&mut cluster, 0);
+    let mut bench = Bench::create(cluster);
+    let mut client = bench.connect();
+    bench.fill(&mut client, 1..40);
+    assert_eq!(bench.folded_mib(), 39);
 }
 
 /// Each successor takes over with pages whose chunks it has not read, and is killed soon after its first snapshot.

@@ -123,8 +123,9 @@ impl Backing {
     }
 
     fn open(&self, name: &str, contents: Contents) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
-        let tail = self.tail.iter().filter(|_| contents == Contents::WithTail);
-        let changed = tail.flat_map(|tail| &tail.regions).find(|(other, _)| other.as_str() == name);
+        let tail = if contents == Contents::WithTail { self.tail.as_ref() } else { None };
+        let changed =
+            tail.into_iter().flat_map(|tail| &tail.regions).find(|(other, _)| other.as_str() == name);
         Ok(self.open_stored(name)?.map(|snapshot| match changed {
             Some((_, changed)) => Arc::new(ChangedBlocks { snapshot, changed: changed.clone() }),
             None => snapshot,

@@ -38,6 +38,11 @@ pub(crate) enum Request {
     Fold {
         layer: u64,
     },
+    /// Like `Fold`, but evict these ascending ranges of whole chunks of that layer instead of copying them.
+    FoldEvicting {
+        layer: u64,
+        ranges: Vec<Range<u64>>,
+    },
     /// Start fetching missing chunks in the background.
     Prefetch,
     /// Read these ranges of whole chunks from the node's source instead of the lowest layer and the base, and free

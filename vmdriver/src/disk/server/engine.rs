@@ -3,6 +3,7 @@
 //! One thread creates the next layer in advance. One folds frozen layers once the node has released them. Others
 //! zero queued trims, free evicted blocks, read ahead, and on request prefetch the chunks of a restored disk.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -53,6 +54,8 @@ struct Work {
     prepare: bool,
     /// Layers up to this one may be folded.
     fold_to: u64,
+    /// The ranges of frozen layers that are evicted instead of being copied.
+    uncopied: BTreeMap<u64, Vec<Range<u64>>>,
     /// The ranges in which evicted blocks may still occupy space.
     evicted: Vec<Range<u64>>,
     trouble: Option<String>,
@@ -189,6 +192,12 @@ impl Engine {
         self.work_added.notify_all();
     }
 
+    /// Like [`Engine::fold`], but evicts these ascending ranges of whole chunks of that layer instead of copying them.
+    pub(crate) fn fold_evicting(&self, layer: u64, ranges: Vec<Range<u64>>) {
+        self.work.lock().uncopied.insert(layer, ranges);
+        self.fold(layer);
+    }
+
     /// Evicts ranges of whole chunks, and frees their space in the background.
     pub(crate) fn evict(&self, ranges: Vec<Range<u64>>) -> io::Result<()> {
         self.has_evicted.store(true, Ordering::SeqCst);
@@ -319,14 +328,21 @@ impl Engine {
                 }
             };
             let (layer, lower) = oldest;
+            let uncopied = self.work.lock().uncopied.get(&layer.id()).cloned().unwrap_or_default();
             let folding = self.folding.lock();
-            let copied = copy_down(&layer, &lower, || false);
+            // All earlier layers have been folded, so none can overwrite these marks.
+            let marked = if uncopied.is_empty() { Ok(()) } else { self.volume.evict(&uncopied) };
+            let copied = marked.and_then(|()| copy_down(&layer, &lower, &uncopied));
             drop(folding);
             let folded = copied
                 .and_then(|()| if self.syncs { lower.sync() } else { Ok(()) })
                 .and_then(|()| self.volume.change(|stack| stack.remove_folded(layer.id())));
             if folded.is_ok() {
                 self.release_zeroed(&layer);
+                let mut work = self.work.lock();
+                work.uncopied.retain(|other, _| *other > layer.id());
+                work.evicted = union(&work.evicted, &uncopied);
+                self.work_added.notify_all();
             }
             let mut work = self.work.lock();
             work.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));

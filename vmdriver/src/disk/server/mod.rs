@@ -88,6 +88,10 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             engine.fold(layer);
             Reply::Done
         }
+        Request::FoldEvicting { layer, ranges } => {
+            engine.fold_evicting(layer, ranges);
+            Reply::Done
+        }
         Request::Prefetch => match engine.prefetch() {
             Ok(()) => Reply::Done,
             Err(error) => Reply::Refused { reason: error.to_string() },

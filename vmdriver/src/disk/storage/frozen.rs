@@ -105,11 +105,20 @@ impl FrozenSource {
 
     /// The ranges that the frozen layer itself has zeroed.
     pub(crate) fn zeroed(&self) -> io::Result<Vec<Range<u64>>> {
+        self.own_ranges(Unit::Zero)
+    }
+
+    /// The ranges in which the frozen layer itself has data.
+    pub(crate) fn written(&self) -> io::Result<Vec<Range<u64>>> {
+        self.own_ranges(Unit::Data)
+    }
+
+    fn own_ranges(&self, wanted: Unit) -> io::Result<Vec<Range<u64>>> {
         let Some(top) = self.view.layers.first() else { return Ok(Vec::new()) };
         let mut ranges = Vec::new();
         for run in top.map().present() {
             let (units, state) = run?;
-            if state == Unit::Zero {
+            if state == wanted {
                 ranges.push(top.bytes_of(units));
             }
         }

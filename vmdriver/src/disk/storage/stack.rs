@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -206,21 +207,24 @@ pub(crate) fn create_layer(dir: &Path, number: u64, disk_bytes: u64) -> io::Resu
     Layer::create(dir, &name(number), geometry(number, disk_bytes), false).map(Arc::new)
 }
 
-/// Copies a layer into the one below it. Readers of both see the same data throughout, and an interrupted copy can be
-/// restarted.
-pub(crate) fn copy_down(from: &Layer, to: &Layer, stop: impl Fn() -> bool) -> io::Result<()> {
+/// Copies a layer into the one below it, except for these ascending ranges of whole units. Readers of both see the same
+/// data throughout, and an interrupted copy can be restarted.
+pub(crate) fn copy_down(from: &Layer, to: &Layer, except: &[Range<u64>]) -> io::Result<()> {
     let unit_bytes = from.unit_bytes();
     let mut buffer = Vec::new();
     for run in from.map().present() {
         let (range, kind) = run?;
         let mut at = range.start;
         while at < range.end {
-            if stop() {
-                return Err(io::ErrorKind::Interrupted.into());
+            let next = except.get(except.partition_point(|skipped| skipped.end <= at * unit_bytes));
+            let skipped = next.map_or(range.end..range.end, |it| it.start / unit_bytes..it.end / unit_bytes);
+            if skipped.contains(&at) {
+                at = skipped.end;
+                continue;
             }
-            let end =
-                if kind == Unit::Data { range.end.min(at + COPY_BYTES / unit_bytes) } else { range.end };
+            let mut end = range.end.min(skipped.start);
             if kind == Unit::Data {
+                end = end.min(at + COPY_BYTES / unit_bytes);
                 let bytes = from.bytes_of(at..end);
                 buffer.resize((bytes.end - bytes.start) as usize, 0);
                 from.read(bytes.start, &mut buffer)?;

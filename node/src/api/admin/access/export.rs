@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_base::for_each_ahead;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at, describe_markers};
-use sustain_store::{SnapshotReader, Store};
+use sustain_store::{SnapshotReader, Store, behind};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
@@ -26,6 +27,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Bytes of the response that wait for the caller.
 const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
+
+/// The chunks that one thread decodes at a time, and the batches of them that are decoded ahead of the caller.
+const BATCH_CHUNKS: usize = 32;
+const BATCHES_AHEAD: usize = 3;
 
 /// A request for the contents of regions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,11 +95,11 @@ fn send(
             .with_hint(format!("`snapctl log {}` lists its snapshots", call.service)));
     }
     let regions = call.regions.iter().map(|name| region_of(reader, name)).collect::<Result<Vec<_>, _>>()?;
-    let chunks = || {
-        regions.iter().enumerate().flat_map(|(index, region)| {
-            let positions = reader.data_positions(&region.name);
-            positions.map(move |position| (index, position, chunk_bytes_at(region.bytes, position)))
-        })
+    let data_bytes = |region: &&Region| -> u64 {
+        reader
+            .data_positions(&region.name)
+            .map(|position| chunk_bytes_at(region.bytes, position) as u64)
+            .sum()
     };
     let mut warnings = Vec::from_iter(warning);
     if reader.lost_chunks().is_some_and(|lost| call.regions.contains(&lost.region)) {
@@ -109,18 +114,42 @@ fn send(
         seq: manifest.seq,
         time_ms: manifest.time_ms,
         region_bytes: regions.iter().map(|region| region.bytes).collect(),
-        data_bytes: chunks().map(|(_, _, bytes)| bytes as u64).sum(),
+        data_bytes: regions.iter().map(data_bytes).sum(),
         other_regions: all.filter(|name| !call.regions.contains(name)).collect(),
         warning: warnings.into_iter().reduce(|first, next| format!("{first}; {next}")),
     };
     sink(ExportEvent::Opened(exported), &[])?;
-    let mut buffer = vec![0; CHUNK_BYTES];
-    for (region, position, bytes) in chunks() {
-        let read = reader.read_chunk(&regions[region].name, position, &mut buffer[..bytes]);
-        read.map_err(|error| Failure::of(&error, error.kind()))?;
-        sink(ExportEvent::Data { region, offset: position * CHUNK_BYTES as u64, bytes }, &buffer[..bytes])?;
+    for (index, region) in regions.iter().enumerate() {
+        send_region(reader, index, region, sink)?;
     }
     sink(ExportEvent::Done, &[])
+}
+
+/// Sends the chunks of the region with this index in the call, in ascending order.
+fn send_region(
+    reader: &SnapshotReader,
+    index: usize,
+    region: &Region,
+    sink: &mut ExportSink<'_>,
+) -> Result<(), Failure> {
+    let mut positions = reader.data_positions(&region.name);
+    let batches = std::iter::repeat_with(|| positions.by_ref().take(BATCH_CHUNKS).collect::<Vec<u64>>());
+    let read = |position: u64| {
+        let mut chunk = vec![0; chunk_bytes_at(region.bytes, position)];
+        reader
+            .read_chunk(&region.name, position, &mut chunk)
+            .map_err(|error| Failure::of(&error, error.kind()))?;
+        Ok((position * CHUNK_BYTES as u64, chunk))
+    };
+    // The guests of this node come first.
+    let read_all =
+        |batch: Vec<u64>| behind(|| batch.into_iter().map(read).collect::<Result<Vec<_>, Failure>>());
+    for_each_ahead(batches.take_while(|batch| !batch.is_empty()), BATCHES_AHEAD, read_all, |chunks| {
+        for (offset, chunk) in chunks {
+            sink(ExportEvent::Data { region: index, offset, bytes: chunk.len() }, &chunk)?;
+        }
+        Ok(())
+    })
 }
 
 pub(super) fn export(state: Arc<AdminState>, call: ExportCall) -> axum::body::Body {

@@ -111,6 +111,10 @@ impl DiskFile for ReserveFile {
         self.disk.cover(buf.len(), || self.file.write_at(offset, buf))
     }
 
+    fn write_bulk(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.disk.cover(buf.len(), || self.file.write_bulk(offset, buf))
+    }
+
     fn number(&self) -> io::Result<u64> {
         self.file.number()
     }

@@ -1,11 +1,12 @@
-//! Gives back the space of the disk's blocks in `run` that the newest stored snapshot has, while space is short.
+//! Gives back the space of the disk's blocks in `run` that the newest stored snapshot has: that of bulk
+//! data at once, and the rest while space is short.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sustain_base::error_chain;
 use sustain_failover::cache::{Evictor, Space};
-use sustain_proto::SnapshotId;
+use sustain_proto::{Capability, SnapshotId};
 use sustain_vmdriver::REGION_DISK;
 use sustain_vmdriver::disk::BlockSource;
 
@@ -50,18 +51,21 @@ pub(super) fn space_of(directory: &Path) -> Option<Space> {
 }
 
 impl Running {
-    /// Evicts blocks of the disk if its file system is short of space.
+    /// Evicts the bulk data of the last snapshot, and other blocks of the disk if its file system is short of space.
     pub(in crate::service::vm) fn evict_if_due(&mut self) {
         let now_ms = self.clock.now_ms();
         // In these states, the disk differs from the parent by more than the unsaved changes.
         if self.is_saving() || self.revert.is_some() {
             return;
         }
-        let Some(mut evicting) = self.settings.evicting.take_if(|evicting| now_ms >= evicting.due_ms) else {
-            return;
-        };
-        evicting.due_ms = now_ms + LOOK_INTERVAL_MS;
-        if let Err(error) = self.evict(&mut evicting, now_ms) {
+        let Some(parent) = self.parent else { return };
+        let Some(mut evicting) = self.settings.evicting.take() else { return };
+        let mut outcome = self.evict_bulk(&mut evicting, parent);
+        if outcome.is_ok() && now_ms >= evicting.due_ms {
+            evicting.due_ms = now_ms + LOOK_INTERVAL_MS;
+            outcome = self.evict(&mut evicting, parent, now_ms);
+        }
+        if let Err(error) = outcome {
             let error = error_chain(&*error);
             tracing::warn!(service = %self.settings.service, error, "cannot free the space of the disk's cache");
             evicting.due_ms = now_ms + RETRY_MS;
@@ -69,8 +73,43 @@ impl Running {
         self.settings.evicting = Some(evicting);
     }
 
-    fn evict(&mut self, evicting: &mut Evicting, now_ms: u64) -> Result<(), Failure> {
-        let Some(parent) = self.parent else { return Ok(()) };
+    /// Opens the disk of the parent, if the VM needs nothing else.
+    fn stored_disk(
+        &mut self,
+        evicting: &mut Evicting,
+        parent: SnapshotId,
+    ) -> Result<Option<Arc<dyn BlockSource>>, Failure> {
+        if evicting.stored.as_ref().is_none_or(|(snapshot, _)| *snapshot != parent) {
+            let base = self.settings.store.manifest(parent)?.0.base();
+            let backing = self
+                .backing
+                .get_or_insert_with(|| Backing::new(evicting.repairer.clone(), parent, base, None));
+            evicting.stored = backing.newest_disk(parent, base.unwrap_or(parent))?.map(|disk| (parent, disk));
+        }
+        Ok(evicting.stored.as_ref().map(|(_, disk)| disk.clone()))
+    }
+
+    /// Spares the disk a second copy of bulk data, once other nodes have stored that too.
+    fn evict_bulk(&mut self, evicting: &mut Evicting, parent: SnapshotId) -> Result<(), Failure> {
+        if !self.vm.has_stored_bulk() {
+            return Ok(());
+        }
+        let store = &self.settings.store;
+        let is_durable = store.is_durable(parent);
+        // Until it is folded, no other eviction can free its space.
+        if !is_durable && !space_of(&evicting.directory).is_some_and(Space::is_short) {
+            return Ok(());
+        }
+        // Without that capability, a damaged chunk that only the store has would stop the service.
+        let is_safe = is_durable
+            && store.capabilities().has(Capability::LostChunks)
+            && store.packs_absent(parent, 1).is_ok_and(|absent| absent.is_empty());
+        let stored = if is_safe { self.stored_disk(evicting, parent) } else { Ok(None) };
+        self.vm.fold_bulk(stored.as_ref().ok().cloned().flatten())?;
+        stored.map(drop)
+    }
+
+    fn evict(&mut self, evicting: &mut Evicting, parent: SnapshotId, now_ms: u64) -> Result<(), Failure> {
         let Some(space) = space_of(&evicting.directory) else { return Ok(()) };
         let Some(bytes) = evicting.evictor.bytes_to_evict(now_ms, space, self.vm.cached_disk_bytes()) else {
             return Ok(());
@@ -78,19 +117,11 @@ impl Running {
         if !self.settings.store.packs_absent(parent, 1)?.is_empty() || !self.is_trusted(parent)? {
             return Ok(());
         }
-        let store = &self.settings.store;
-        if evicting.stored.as_ref().is_none_or(|(snapshot, _)| *snapshot != parent) {
-            let base = store.manifest(parent)?.0.base();
-            let backing = self
-                .backing
-                .get_or_insert_with(|| Backing::new(evicting.repairer.clone(), parent, base, None));
-            evicting.stored = backing.newest_disk(parent, base.unwrap_or(parent))?.map(|disk| (parent, disk));
-        }
-        let Some((_, stored)) = &evicting.stored else { return Ok(()) };
+        let Some(stored) = self.stored_disk(evicting, parent)? else { return Ok(()) };
         let changes = self.recording.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
         let disk = changes.regions.iter().find(|(name, _)| name.as_str() == REGION_DISK);
         let unsaved = disk.map_or_else(Vec::new, |(_, region)| region.ranges());
-        let evicted_bytes = self.vm.evict_disk(stored.clone(), &unsaved, bytes)?;
+        let evicted_bytes = self.vm.evict_disk(stored, &unsaved, bytes)?;
         evicting.evictor.evicted(now_ms, evicted_bytes);
         Ok(())
     }

@@ -153,10 +153,9 @@ fn run(steps: Vec<Step>) {
                 let (layer, lower) = volume.stack().oldest_frozen().unwrap();
                 assert_eq!(layer.id(), frozen[0].layer);
                 if matches!(step, Step::HalfFold) {
-                    let calls = std::cell::Cell::new(0);
-                    let _ = copy_down(&layer, &lower, || calls.replace(calls.get() + 1) == 1);
+                    copy_down(&layer, &lower, &[4_096..8_192, 65_536..1 << 40]).unwrap();
                 } else {
-                    copy_down(&layer, &lower, || false).unwrap();
+                    copy_down(&layer, &lower, &[]).unwrap();
                     volume.change(|stack| stack.remove_folded(layer.id())).unwrap();
                     frozen.remove(0);
                 }
@@ -231,7 +230,7 @@ fn writers_do_not_disturb_each_other() {
                 let layer = volume.stack().active().id();
                 volume.change(|stack| stack.freeze(layer)).unwrap();
                 let (layer, lower) = volume.stack().oldest_frozen().unwrap();
-                copy_down(&layer, &lower, || false).unwrap();
+                copy_down(&layer, &lower, &[]).unwrap();
                 volume.change(|stack| stack.remove_folded(layer.id())).unwrap();
             }
         });

@@ -176,7 +176,7 @@ fn tools(facts: &Facts) -> [Finding; 2] {
         Ok(version) => Finding::ok("qemu-img", version),
         Err(why) => Finding::warning(
             "qemu-img",
-            format!("only raw images can be imported and exported, because qemu-img does not run: {why}"),
+            format!("only raw images can be imported, because qemu-img does not run: {why}"),
             "`sudo apt install qemu-utils`",
         ),
     };
