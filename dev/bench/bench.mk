@@ -94,13 +94,23 @@ bench-data: guest-mail ## Record the mail guest states that the store benchmarks
 		--to $(TARGET_DIR)/bench-data
 
 .PHONY: bench-store
-bench-store: ## Compare the store with restic, borg, rustic and casync (QUICK=1 for one round)
-	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build --release -p sustain-cli $(CARGO_FLAGS)
+bench-store: guest-db release ## Compare the store with restic, borg, rustic and casync (QUICK=1 for one round, INPUTS="dense mail")
+	dev/scripts/setup-packages restic:restic borgbackup:borg
+	$(if $(filter mail,$(STORE_INPUTS)),test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data)
 	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-store
-	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
-	$(TARGET_DIR)/release/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/release/snapctl \
-		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" $(if $(QUICK),--quick)
+	$(if $(filter dense,$(STORE_INPUTS)), \
+		$(BENCH_STORE) --dense $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db)/disk.raw --only-speeds)
+	$(if $(filter mail,$(STORE_INPUTS)),rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
+		$(BENCH_STORE) --data $(TARGET_DIR)/bench-data --rustic "$$rustic")
+
+STORE_INPUTS = $(or $(INPUTS),dense mail)
+BENCH_STORE = $(TARGET_DIR)/release/examples/bench-store --snapctl $(RELEASE_SNAPCTL) --scratch $(TARGET_DIR)/bench-store \
+	$(if $(QUICK),--quick)
+
+.PHONY: bench-commands
+bench-commands: setup release ## Time the commands for snapshots, beside restic and plain copies (root; SNAPCTL=FILE, and the script's variables)
+	dev/scripts/setup-packages iproute2:ip jq:jq restic:restic fuse3:fusermount3
+	PATH=$$PATH:/usr/sbin dev/scripts/bench-commands $(RELEASE_SNAPCTL) $(GUEST)
 
 .PHONY: bench-encodings
 bench-encodings: ## Compare delta encodings
@@ -113,10 +123,9 @@ bench-encodings: ## Compare delta encodings
 
 .PHONY: bench-scale
 bench-scale: setup guest-db ## Measure costs at large sizes, idle and under load (root; SECTIONS="sizes idle", QUICK=1)
-	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench \
-		restic:restic borgbackup:borg
+	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench
 	cargo build --release -p sustain-cli $(CARGO_FLAGS)
-	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-scale --example bench-store
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-scale
 	rm -rf $(TARGET_DIR)/bench-scale
 	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-scale --snapctl $(TARGET_DIR)/release/snapctl \
 		--scratch $(TARGET_DIR)/bench-scale --guest $(GUEST) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \

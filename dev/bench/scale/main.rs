@@ -6,7 +6,6 @@
 #![allow(clippy::print_stdout, reason = "a program whose output is its purpose")]
 
 mod database;
-mod dense;
 mod failover;
 mod idle;
 mod load;
@@ -50,7 +49,6 @@ fn main() -> Outcome<ExitCode> {
             Section::Throughput => load::throughput(&options, &booted()?, report),
             Section::Protection => failover::protection(&options, report),
             Section::Failover => failover::warm(&options, report),
-            Section::Dense => dense::measure(&options, report),
             Section::Services => services::measure(&options, report),
         });
         database = kept;

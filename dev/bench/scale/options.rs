@@ -8,7 +8,7 @@ use sustain_testkit::cluster::{Cluster, Layout, Plan};
 use crate::Outcome;
 
 const USAGE: &str = "usage: bench-scale --snapctl FILE --scratch DIR --guest DIR --guest-db DIR [--quick] \
-                     [SECTION...]; sections: sizes idle slow-link load throughput protection failover dense services";
+                     [SECTION...]; sections: sizes idle slow-link load throughput protection failover services";
 
 /// A part of the benchmark that can run alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,13 +20,12 @@ pub(crate) enum Section {
     Throughput,
     Protection,
     Failover,
-    Dense,
     Services,
 }
 
 impl Section {
     /// In the order in which they run.
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Sizes,
         Self::Idle,
         Self::SlowLink,
@@ -34,7 +33,6 @@ impl Section {
         Self::Throughput,
         Self::Protection,
         Self::Failover,
-        Self::Dense,
         Self::Services,
     ];
 
@@ -47,7 +45,6 @@ impl Section {
             Self::Throughput => "throughput",
             Self::Protection => "protection",
             Self::Failover => "failover",
-            Self::Dense => "dense",
             Self::Services => "services",
         }
     }

@@ -1,5 +1,5 @@
 //! Compares the store with alternative programs and with the machine's upper bounds, on the states from `make
-//! bench-data`. `make bench-store` runs it.
+//! bench-data` or on dense ones. `make bench-store` runs it.
 //!
 //! Each program stores the first five states in order, restores the newest, verifies everything, and prunes all but
 //! the newest. The restored files are compared with the state outside the timed steps. The order of the programs
@@ -8,6 +8,7 @@
 #![allow(clippy::print_stdout, reason = "a program whose output is its purpose")]
 
 mod contest;
+mod dense;
 mod dirty;
 mod encodings;
 mod machine;
@@ -46,7 +47,13 @@ fn run(options: &Options) -> Outcome<()> {
         dirty::measure(&options.scratch)?.print();
         return Ok(());
     }
-    let states = States::read(&options.data)?;
+    let states = if options.is_dense {
+        let directory = options.scratch.join("states");
+        dense::write(&options.data, &directory)?;
+        States::read(&directory)?
+    } else {
+        States::read(&options.data)?
+    };
     states.print();
     if options.only_encodings {
         return encodings(options, &states);

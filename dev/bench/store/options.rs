@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use crate::Outcome;
 
-const USAGE: &str = "usage: bench-store --data DIR --snapctl FILE --scratch DIR [--rustic FILE] [--rounds N] [--quick] \
-                     [--only-dirty | --only-encodings | --only-speeds]";
+const USAGE: &str = "usage: bench-store (--data DIR | --dense IMAGE) --snapctl FILE --scratch DIR [--rustic FILE] \
+                     [--rounds N] [--quick] [--only-dirty | --only-encodings | --only-speeds]";
 
 /// The parsed options.
 pub(crate) struct Options {
-    /// The directory of the states.
+    /// The directory of the states, or the disk image from which dense ones are made.
     pub(crate) data: PathBuf,
+    pub(crate) is_dense: bool,
     /// The program under test.
     pub(crate) snapctl: PathBuf,
     /// A directory on the file system to be measured. It is emptied at the start and removed at the end.
@@ -33,6 +34,7 @@ impl Options {
     pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Outcome<Self> {
         let mut options = Self {
             data: PathBuf::new(),
+            is_dense: false,
             snapctl: PathBuf::new(),
             scratch: PathBuf::new(),
             rustic: "rustic".into(),
@@ -62,6 +64,10 @@ impl Options {
             let value = arguments.next().ok_or(USAGE)?;
             match name.as_str() {
                 "--data" => options.data = std::path::absolute(value)?,
+                "--dense" => {
+                    options.data = std::path::absolute(value)?;
+                    options.is_dense = true;
+                }
                 "--snapctl" => options.snapctl = std::path::absolute(value)?,
                 "--scratch" => options.scratch = std::path::absolute(value)?,
                 "--rustic" => options.rustic = value.into(),
