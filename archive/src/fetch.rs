@@ -52,7 +52,7 @@ pub fn fetch_pack(series: &Series<'_>, pack: PackId, store: &Store) -> Result<()
 
 fn store_pack(store: &Store, pack: PackId, contents: &[u8]) -> Result<(), ArchiveError> {
     let mut receiver = store.receive_pack(pack, contents.len() as u64)?;
-    receiver.write(contents)?;
+    receiver.write_bulk(contents)?;
     receiver.finish()?;
     Ok(())
 }

@@ -47,13 +47,10 @@ fn run(options: &Options) -> Outcome<()> {
         dirty::measure(&options.scratch)?.print();
         return Ok(());
     }
-    let states = if options.is_dense {
-        let directory = options.scratch.join("states");
-        dense::write(&options.data, &directory)?;
-        States::read(&directory)?
-    } else {
-        States::read(&options.data)?
-    };
+    if let Some(image) = &options.dense {
+        dense::write(image, &options.data)?;
+    }
+    let states = States::read(&options.data)?;
     states.print();
     if options.only_encodings {
         return encodings(options, &states);

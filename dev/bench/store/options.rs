@@ -9,9 +9,10 @@ const USAGE: &str = "usage: bench-store (--data DIR | --dense IMAGE) --snapctl F
 
 /// The parsed options.
 pub(crate) struct Options {
-    /// The directory of the states, or the disk image from which dense ones are made.
+    /// The directory of the states.
     pub(crate) data: PathBuf,
-    pub(crate) is_dense: bool,
+    /// The disk image from which dense states are first made in that directory.
+    pub(crate) dense: Option<PathBuf>,
     /// The program under test.
     pub(crate) snapctl: PathBuf,
     /// A directory on the file system to be measured. It is emptied at the start and removed at the end.
@@ -34,7 +35,7 @@ impl Options {
     pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Outcome<Self> {
         let mut options = Self {
             data: PathBuf::new(),
-            is_dense: false,
+            dense: None,
             snapctl: PathBuf::new(),
             scratch: PathBuf::new(),
             rustic: "rustic".into(),
@@ -64,16 +65,16 @@ impl Options {
             let value = arguments.next().ok_or(USAGE)?;
             match name.as_str() {
                 "--data" => options.data = std::path::absolute(value)?,
-                "--dense" => {
-                    options.data = std::path::absolute(value)?;
-                    options.is_dense = true;
-                }
+                "--dense" => options.dense = Some(std::path::absolute(value)?),
                 "--snapctl" => options.snapctl = std::path::absolute(value)?,
                 "--scratch" => options.scratch = std::path::absolute(value)?,
                 "--rustic" => options.rustic = value.into(),
                 "--rounds" => options.rounds = value.parse()?,
                 _ => return Err(USAGE.into()),
             }
+        }
+        if options.dense.is_some() {
+            options.data = options.scratch.join("states");
         }
         let given = [&options.data, &options.snapctl, &options.scratch];
         let given = given.iter().all(|path| !path.as_os_str().is_empty());

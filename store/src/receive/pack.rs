@@ -71,12 +71,29 @@ impl PackReceiver {
     /// # Errors
     /// If they exceed the announced size, or the disk is full or fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
+        self.append(bytes, |file, offset| file.write_at(offset, bytes))
+    }
+
+    /// Like [`PackReceiver::write`], past the kernel's cache. That does not suit a guest's recent changes, which a
+    /// takeover is likely to read.
+    ///
+    /// # Errors
+    /// As for [`PackReceiver::write`].
+    pub fn write_bulk(&mut self, bytes: &[u8]) -> Result<(), ImportError> {
+        self.append(bytes, |file, offset| file.write_bulk(offset, bytes))
+    }
+
+    fn append(
+        &mut self,
+        bytes: &[u8],
+        write: impl FnOnce(&dyn DiskFile, u64) -> std::io::Result<()>,
+    ) -> Result<(), ImportError> {
         let total = self.written.saturating_add(bytes.len() as u64);
         if total > self.expected.bytes {
             let PackRef { id, bytes: bytes_max } = self.expected;
             return Err(ImportError::PackTooLarge { id, bytes: total, bytes_max });
         }
-        self.file.file().write_bulk(self.written, bytes).during("write", self.file.path())?;
+        write(self.file.file(), self.written).during("write", self.file.path())?;
         self.hasher.update(bytes);
         self.written = total;
         Ok(())
