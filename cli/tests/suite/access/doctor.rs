@@ -122,10 +122,10 @@ fn a_small_disk_is_a_failure_and_stops_an_export_early() {
         "too little",
     );
 
-    bench.push("web", &[("disk0", &bench.write("disk", &crate::support::noise(1, 700_000)))]);
+    bench.push("web", &[("disk0", &bench.write("disk", &crate::support::noise(1, 1_100_000)))]);
     let mut export = on_small_disk();
     export.arg("--store").arg(bench.store()).args(["export", "web", "--to"]).arg(small.join("web.qcow2"));
-    super::assert_fails(&mut export, 1, "--format raw needs half as much");
+    super::assert_fails(&mut export, 1, "free, and the export needs");
 }
 
 /// The check of a command-driver service is a program from the cluster's definition.
