@@ -512,7 +512,7 @@ pub(crate) const BUSY_LOG_KEPT_MS: u64 = 30_000;
 pub(crate) const RAPID_LOG_BYTES: u64 = 8 << 20;
 
 /// The memory that the plans for takeovers leave to the daemon, for the logs, replays and caches of all its services.
-/// It is the peak of `make bench-native`.
+/// It is about the peak of `make bench-native` with one service.
 pub(crate) const NODE_MEMORY_BYTES: u64 = 400 << 20;
 
 /// The most parts of the budget. A smaller part would not hold one cut.
