@@ -295,7 +295,9 @@ impl Receiver<'_> {
             }
             ExportEvent::Data { region, offset, .. } => {
                 // Data that fits nowhere is not counted, which fails the export.
-                if let (Some(image), Some(exported)) = (self.images.get_mut(region), &self.exported) {
+                if let Some(image) = self.images.get_mut(region)
+                    && let Some(exported) = &self.exported
+                {
                     image
                         .write(offset, data)
                         .map_err(|error| write_failure(&self.files[region].path, &error))?;
