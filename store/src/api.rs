@@ -293,10 +293,10 @@ impl Store {
     }
 
     /// Receives a pack from a file on the store's file system, which must never be written again. The two share their
-    /// data if the file system has links. The file's writer must have checked the pack's hash, which is not read again.
+    /// data if the file system has links.
     ///
     /// # Errors
-    /// If the file has another size or a damaged directory, or the disk is full or fails.
+    /// If the file is not that pack, or the disk is full or fails.
     pub fn adopt_pack(&self, pack: PackRef, source: &Path) -> Result<(), ImportError> {
         receive::pack::adopt_pack(&self.parts.catalog, pack, source)
     }

@@ -179,7 +179,7 @@ impl LogFile {
         }
     }
 
-    /// The file that has all pieces of a pack, with the right hash. It is synced and never changes, but may be removed.
+    /// The file that has all pieces of a pack. It is synced and never changes, but may be removed.
     #[must_use]
     pub fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
         match &self.storage {

@@ -20,9 +20,7 @@ struct PackFile {
     file: Arc<dyn DiskFile>,
     /// The end of its last piece.
     bytes: u64,
-    /// The hash of its pieces so far, unless the log has dropped the first.
-    hasher: Option<blake3::Hasher>,
-    /// Set once it is complete and has that hash.
+    /// Set once it is complete.
     id: Option<PackId>,
     /// The address of the frame of its last piece.
     last_frame: u64,
@@ -62,7 +60,7 @@ impl Packs {
         self.files.get(&piece.name).map(|pack| &pack.file)
     }
 
-    /// The file that has all pieces of a pack, whose hash has been checked.
+    /// The file that has all pieces of a pack.
     pub(super) fn complete(&self, id: PackId) -> Option<PathBuf> {
         self.files.iter().find(|(_, pack)| pack.id == Some(id)).map(|(name, _)| self.path(*name))
     }
@@ -76,20 +74,11 @@ impl Packs {
         is_next && piece.in_pack().end <= PACK_BYTES_MAX
     }
 
-    /// Records that a file has a piece with these contents.
-    fn note(&mut self, piece: PackPiece, contents: &[u8], file: Arc<dyn DiskFile>, frame: u64) {
-        let mut hasher = match self.files.remove(&piece.name) {
-            _ if piece.offset == 0 => Some(blake3::Hasher::new()),
-            Some(pack) if pack.bytes == u64::from(piece.offset) => pack.hasher,
-            _ => None,
-        };
-        if let Some(hasher) = &mut hasher {
-            hasher.update(contents);
-        }
-        let is_intact = |id: &PackId| hasher.as_ref().is_some_and(|it| it.finalize() == *id.as_bytes());
-        let id = piece.id.filter(is_intact);
-        self.files
-            .insert(piece.name, PackFile { file, bytes: piece.in_pack().end, hasher, id, last_frame: frame });
+    fn note(&mut self, piece: PackPiece, file: Arc<dyn DiskFile>, frame: u64) {
+        self.files.insert(
+            piece.name,
+            PackFile { file, bytes: piece.in_pack().end, id: piece.id, last_frame: frame },
+        );
     }
 
     fn create(&mut self, name: u128) -> io::Result<Arc<dyn DiskFile>> {
@@ -120,9 +109,8 @@ impl Packs {
                 Some(file) => file.clone(),
                 None => self.create(piece.name)?,
             };
-            let contents = &entry.payload()[piece.in_payload()];
-            file.write_bulk(piece.offset.into(), contents)?;
-            self.note(piece, contents, file.clone(), frame);
+            file.write_bulk(piece.offset.into(), &entry.payload()[piece.in_payload()])?;
+            self.note(piece, file.clone(), frame);
             written.insert(piece.name, file);
         }
         written.values().try_for_each(|file| file.sync())?;
@@ -146,7 +134,7 @@ impl Packs {
         }
         let mut bytes = vec![0; piece.bytes as usize];
         file.read_at(piece.offset.into(), &mut bytes)?;
-        self.note(piece, &bytes, file, frame);
+        self.note(piece, file, frame);
         Ok(Some(bytes))
     }
 

@@ -263,18 +263,6 @@ fn damage_to_a_pack_file_changes_the_incarnation_and_keeps_the_earlier_entries()
 }
 
 #[test]
-fn a_pack_whose_pieces_do_not_yield_its_hash_is_not_offered_to_the_store() {
-    let mut primary = Primary::new(0);
-    let mut pair = Pair::new();
-    let mut first = primary.write(0..8, false);
-    first[5_000] ^= 1;
-    pair.append(first, None);
-    pair.append(primary.write(8..16, true), Some(2));
-    let id = primary.sealer.take_packs()[0].id;
-    assert_eq!((pair.log.complete_pack(id), open(&pair.disk, 8).complete_pack(id)), (None, None));
-}
-
-#[test]
 fn a_witness_keeps_pieces_in_its_log() {
     let mut pair = Pair::new();
     pair.append(Primary::new(0).write(0..8, false), None);

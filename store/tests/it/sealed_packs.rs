@@ -45,7 +45,7 @@ fn a_push_and_a_replica_share_the_files_of_the_sealed_packs_that_the_snapshot_ne
     base.packs.iter().for_each(|pack| copy_pack(&from, &to, pack.id));
     let mut disk = noise(1, BYTES);
     let used = seal(&from, base.snapshot, log.path(), &disk);
-    let overwritten = seal(&from, base.snapshot, log.path(), &noise(2, BYTES / 2));
+    let overwritten = seal(&from, base.snapshot, log.path(), &noise(2, BYTES));
     disk[5] ^= 1;
     let delta = push_with(&from, &disk, &[used.clone(), overwritten.clone()]);
     assert!(delta.bytes_new < used.0.bytes + 2 * CHUNK_BYTES as u64, "{delta:?}");
@@ -71,7 +71,7 @@ fn the_chunks_of_a_damaged_or_missing_sealed_pack_are_stored_again() {
     let disk = noise(1, BYTES);
     let packs = disk.chunks(BYTES / 2).map(|half| seal(&store, base.snapshot, log.path(), half));
     let packs: Vec<_> = packs.collect();
-    flip(&packs[0].1, packs[0].0.bytes as usize - 100);
+    flip(&packs[0].1, 5_000);
     fs::remove_file(&packs[1].1).unwrap();
     let delta = push_with(&store, &disk, &packs);
     assert!(restore(&store, delta.snapshot) == regions(&[("disk", disk)]));

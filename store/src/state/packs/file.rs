@@ -40,6 +40,12 @@ impl PackFile {
         Ok(Self { path, file })
     }
 
+    /// Opens a pack that is not in its place yet.
+    pub(crate) fn at(disk: &dyn Disk, path: &Path) -> Result<Self, Fault> {
+        let file = disk.open(path, false).map_err(|error| Fault::reading(path, error))?;
+        Ok(Self { path: path.to_owned(), file })
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

@@ -90,12 +90,14 @@ impl PackStore {
         PackSink::new(self.disk.clone(), self.layout.temporaries(), key)
     }
 
-    /// Makes a file outside of `packs/` a temporary file without copying it. Its writer has checked its hash.
+    /// Makes a file outside of `packs/` a temporary file without copying it, and verifies that it is this pack.
     pub(crate) fn link(&self, pack: PackRef, source: &Path) -> Result<TemporaryFile, Fault> {
         let temporary = TemporaryFile::link(&self.disk, &self.layout, source)?;
-        if temporary.file().bytes().map_err(|error| Fault::reading(source, error))? != pack.bytes {
+        let file = PackFile::at(self.disk.as_ref(), temporary.path())?;
+        if file.bytes()? != pack.bytes {
             return Err(Fault::damaged(source, "its size does not match the manifest"));
         }
+        file.check_hash(pack.id, &mut Vec::new(), |_| Ok::<_, Fault>(()))?;
         Ok(temporary)
     }
 
