@@ -20,14 +20,21 @@ pub(crate) fn is_outdated(response: &str, has_process: impl Fn(&str) -> bool) ->
 }
 
 /// Describes the containers in a response to `GET /containers/json`. `servers` has one line for each Compose service
-/// that is meant to keep running.
-pub(crate) fn describe(response: &str, servers: &str, has_process: impl Fn(&str) -> bool) -> String {
+/// that is meant to keep running. In a guest that `is_shared` by several projects, a name begins with its project.
+pub(crate) fn describe(
+    response: &str,
+    servers: &str,
+    is_shared: bool,
+    has_process: impl Fn(&str) -> bool,
+) -> String {
     let mut all = Vec::new();
     for (id, container) in containers(response) {
         let is_in_project = field(container, "com.docker.compose.oneoff") == Some("False");
-        let name = match field(container, "com.docker.compose.service") {
-            Some(service) if is_in_project => service,
-            _ => container.split('"').next().unwrap_or_default(),
+        let project = field(container, "com.docker.compose.project").filter(|_| is_shared);
+        let name = match (project, field(container, "com.docker.compose.service").filter(|_| is_in_project)) {
+            (Some(project), Some(service)) => format!("{project}/{service}"),
+            (None, Some(service)) => service.to_owned(),
+            (_, None) => container.split('"').next().unwrap_or_default().trim_start_matches('/').to_owned(),
         };
         let docker_state = field(container, "State").unwrap_or("unknown");
         // What an operator's `docker run` or `compose run` has left behind is no part of the application.
@@ -49,7 +56,7 @@ pub(crate) fn describe(response: &str, servers: &str, has_process: impl Fn(&str)
     }
     for server in servers.lines() {
         if all.iter().all(|(name, _)| *name != server) {
-            all.push((server, "missing"));
+            all.push((server.to_owned(), "missing"));
         }
     }
     // The limit must not hide a container that needs attention.
@@ -68,9 +75,12 @@ fn field<'a>(container: &'a str, key: &str) -> Option<&'a str> {
     container.rsplit_once(&format!(r#""{key}":""#))?.1.split('"').next()
 }
 
-/// Keeps the characters that Docker allows in a name, none of which JSON escapes.
+/// Keeps the slash and the characters that Docker allows in a name, none of which JSON escapes.
 fn plain(text: &str) -> String {
-    text.chars().filter(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).take(NAME_CHARS_MAX).collect()
+    text.chars()
+        .filter(|it| it.is_ascii_alphanumeric() || "_.-/".contains(*it))
+        .take(NAME_CHARS_MAX)
+        .collect()
 }
 
 #[cfg(test)]
@@ -80,7 +90,7 @@ mod tests {
     fn response(oneoff: &str, state: &str, status: &str) -> String {
         let labels = format!(
             r#""State":"é,\"Names\":[\"","com.docker.compose.oneoff":"{oneoff}","com.docker.compose.service":"web""#
-        );
+        ) + r#","com.docker.compose.project":"app""#;
         format!(
             r#"[{{"Id":"1","Names":["/app-web-1"],"Labels":{{{labels}}},"State":"{state}","Status":"{status}"}}]"#
         )
@@ -98,14 +108,23 @@ mod tests {
             ("True", "exited", "Exited (1) 1 second ago", "web\n", "missing"),
         ] {
             let expected = format!(r#"[{{"name":"web","state":"{shown}"}}]"#);
-            assert_eq!(describe(&response(oneoff, state, status), servers, |_| true), expected);
+            assert_eq!(describe(&response(oneoff, state, status), servers, false, |_| true), expected);
         }
+    }
+
+    #[test]
+    fn a_service_does_not_stand_in_for_its_namesake_in_another_project() {
+        let described = describe(&response("False", "running", "Up"), "app/web\nwiki/web\n", true, |_| true);
+        assert_eq!(
+            described,
+            r#"[{"name":"app/web","state":"running"},{"name":"wiki/web","state":"missing"}]"#
+        );
     }
 
     #[test]
     fn a_server_without_a_process_has_stopped_before_docker_says_so() {
         let stale = response("False", "running", "Up 2 minutes (healthy)");
-        assert_eq!(describe(&stale, "web\n", |id| id != "1"), r#"[{"name":"web","state":"stopped"}]"#);
+        assert_eq!(describe(&stale, "web\n", false, |id| id != "1"), r#"[{"name":"web","state":"stopped"}]"#);
         assert!(is_outdated(&stale, |id| id != "1"));
         assert!(!is_outdated(&stale, |id| id == "1"));
         assert!(!is_outdated(&response("False", "exited", "Exited (1) 1 second ago"), |_| false));
@@ -115,7 +134,7 @@ mod tests {
     fn a_truncated_response_never_shows_a_failed_container_as_working() {
         let whole = response("False", "exited", "Exited (1) 1 second ago");
         for (end, _) in whole.char_indices() {
-            let described = describe(&whole[..end], "web\n", |_| true);
+            let described = describe(&whole[..end], "web\n", false, |_| true);
             assert!(described.contains("web") && !described.contains("exited"), "{described}");
         }
     }

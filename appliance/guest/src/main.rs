@@ -1,15 +1,21 @@
-//! The helper inside the appliance. `monitor` answers the nodes' probes, `report DEVICE` does so over a serial port,
-//! and `install MOUNTS` puts uploaded files in place.
+//! The helper inside the appliance. `docs/design/appliance.md` lists its commands.
 
+mod barrier;
 mod files;
 mod listing;
+mod logs;
 mod monitor;
 mod shares;
 mod space;
+mod sys;
+mod terminal;
 
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
+
+const USAGE: &str = "usage: helper monitor | report DEVICE | install MOUNTS | barrier FLAG \
+    | repair-logs DIR | terminal PROGRAM...";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -17,7 +23,15 @@ fn main() -> ExitCode {
         [command] if command == "monitor" => monitor::run(),
         [command, device] if command == "report" => monitor::report(device),
         [command, mounts] if command == "install" => install(mounts),
-        _ => Err(io::Error::other("usage: helper monitor | report DEVICE | install MOUNTS")),
+        [command, flag] if command == "barrier" => barrier::serve(Path::new(flag)),
+        [command, containers] if command == "repair-logs" => logs::repair(Path::new(containers)),
+        [command, program @ ..] if command == "terminal" => {
+            match terminal::run(program, io::stdin(), io::stdout()) {
+                Ok(code) => return ExitCode::from(code),
+                Err(error) => Err(error),
+            }
+        }
+        _ => Err(io::Error::other(USAGE)),
     };
     if let Err(error) = outcome {
         let _ = writeln!(io::stderr(), "{error}");

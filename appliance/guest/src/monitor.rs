@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{listing, shares, space};
+use crate::{barrier, listing, shares, space};
 
 /// The same number is in `node/src/config/compose.rs`.
 const STATUS_PORT: u16 = 1021;
@@ -33,6 +33,13 @@ const BUILT_FILE: &str = "/usr/lib/sustain/built";
 
 /// The list of the services that must keep running, which `apply` writes.
 const SERVERS_FILE: &str = "/data/current/servers";
+
+/// The list of the services with their images, and the file that exists in a guest with several projects.
+const IMAGES_FILE: &str = "/data/current/containers";
+const ORDER_FILE: &str = "/data/current/order";
+
+/// The size up to which images are added to a report. A node reads 16 KiB.
+const REPORT_BYTES_MAX: usize = 15 << 10;
 
 /// The directory in which containerd has a subdirectory for each container that has a process.
 const TASKS_DIRECTORY: &str = "/run/containerd/io.containerd.runtime.v2.task/moby";
@@ -93,48 +100,62 @@ fn start_watching() -> io::Result<()> {
     thread::Builder::new().spawn(|| shares::watch(Path::new(ADDRESS_FILE))).map(drop)
 }
 
-/// The last line of a report.
-fn built_line() -> io::Result<String> {
-    Ok(format!("built {}\n", std::fs::read_to_string(BUILT_FILE)?.trim()))
+/// Writes the reports.
+struct Reporter {
+    started: Instant,
+    built: String,
+    barrier: barrier::Watch,
+}
+
+impl Reporter {
+    fn new() -> Self {
+        let built = std::fs::read_to_string(BUILT_FILE).map(|seconds| format!("built {}\n", seconds.trim()));
+        Self { started: Instant::now(), built: built.unwrap_or_default(), barrier: barrier::Watch::default() }
+    }
+
+    fn report(&mut self) -> String {
+        let mut report = state().answer(self.started, Instant::now());
+        if !Path::new(ADDRESS_FILE).exists() {
+            report += "unaddressed\n";
+        }
+        if space::is_scarce(DATA_DIRECTORY) {
+            report += "nearly-full\n";
+        }
+        if self.barrier.is_stalled() {
+            report += "unsynced\n";
+        }
+        report += &shares::report();
+        report += &self.built;
+        for line in std::fs::read_to_string(IMAGES_FILE).unwrap_or_default().lines() {
+            if report.len() + line.len() < REPORT_BYTES_MAX {
+                report.extend(["image ", line, "\n"]);
+            }
+        }
+        report
+    }
 }
 
 pub(crate) fn run() -> io::Result<()> {
-    let started = Instant::now();
-    let built = built_line().unwrap_or_default();
+    let mut reporter = Reporter::new();
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, STATUS_PORT))?;
     start_watching()?;
     loop {
         let (mut stream, peer) = listener.accept()?;
         if peer.ip() == NODE {
-            let mut answer = state().answer(started, Instant::now());
-            if space::is_scarce(DATA_DIRECTORY) {
-                answer += "nearly-full\n";
-            }
-            answer += &shares::report();
-            answer += &built;
             stream.set_write_timeout(Some(PING_PATIENCE))?;
             // A probe reads only the first word.
-            let _ = stream.write_all(answer.as_bytes());
+            let _ = stream.write_all(reporter.report().as_bytes());
         }
     }
 }
 
 /// Keeps writing the answer to a serial port, for a guest to which its node cannot connect.
 pub(crate) fn report(device: &str) -> io::Result<()> {
-    let started = Instant::now();
-    let built = built_line().unwrap_or_default();
+    let mut reporter = Reporter::new();
     let mut port = std::fs::File::options().write(true).open(device)?;
     start_watching()?;
     loop {
-        let mut answer = state().answer(started, Instant::now()).replace('\n', "\t");
-        if !Path::new(ADDRESS_FILE).exists() {
-            answer += "unaddressed\t";
-        }
-        if space::is_scarce(DATA_DIRECTORY) {
-            answer += "nearly-full\t";
-        }
-        answer += &shares::report().replace('\n', "\t");
-        answer += &built.replace('\n', "\t");
+        let answer = reporter.report().replace('\n', "\t");
         let mut lines = b"\nbegin\n".to_vec();
         for part in answer.as_bytes().chunks(LINE_BYTES) {
             lines.extend([b"<", part, b">\n"].concat());
@@ -186,7 +207,7 @@ fn follow_events() -> io::Result<()> {
             get("/_ping")?;
         }
         let servers = std::fs::read_to_string(SERVERS_FILE).unwrap_or_default();
-        let containers = listing::describe(&response, &servers, has_process);
+        let containers = listing::describe(&response, &servers, Path::new(ORDER_FILE).exists(), has_process);
         *state() = Docker::Running { containers, asked: None };
     }
 }

@@ -3,7 +3,7 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 20] = [
+const ALLOWED: [(&str, &str); 21] = [
     ("archive/src/folder.rs", "close_range is a system call without a safe wrapper"),
     ("archive/src/socket.rs", "SIOCOUTQ is a system call without a safe wrapper"),
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
@@ -18,6 +18,7 @@ const ALLOWED: [(&str, &str); 20] = [
         "appliance/guest/src/files/properties.rs",
         "the helper has no dependencies, and needs extended attributes",
     ),
+    ("appliance/guest/src/sys.rs", "needs netlink, syncfs and terminals in a program without dependencies"),
     ("appliance/guest/src/space.rs", "calls statvfs in a program without dependencies"),
     ("vmdriver/preload/src/pacing.rs", "timers and a signal handler have no safe wrapper"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),

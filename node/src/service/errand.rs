@@ -39,17 +39,26 @@ const SHORT_DELAY: &str = "cd /proc/sys/vm && echo 50 >dirty_expire_centisecs &&
 const USUAL_DELAY: &str = "cd /proc/sys/vm && echo 3000 >dirty_expire_centisecs && \
     echo 500 >dirty_writeback_centisecs && mount -o remount,commit=5 /data";
 
+/// Makes the appliance sync its files before it answers, or stop doing so. One of version 0.4.0 cannot.
+const BARRIER: &str = "if [ -x /usr/lib/sustain/barrier ]; then /usr/lib/sustain/barrier needed; fi";
+const NO_BARRIER: &str = "if [ -x /usr/lib/sustain/barrier ]; then /usr/lib/sustain/barrier unneeded; fi";
+
 impl Script {
-    pub(super) const SYNC: Self = Self(&["sync"]);
+    const SYNC: Self = Self(&["sync"]);
+
+    /// Prepares a guest for failovers that lose its memory.
+    pub(super) const fn last_sync(is_appliance: bool) -> Self {
+        if is_appliance { Self(&[BARRIER, "sync"]) } else { Self::SYNC }
+    }
 
     /// Makes a guest write its data back early.
     pub(super) const fn short_write_back(is_appliance: bool) -> Self {
-        if is_appliance { Self(&[SMALL_CACHE, SHORT_DELAY]) } else { Self(&[SMALL_CACHE]) }
+        if is_appliance { Self(&[BARRIER, SMALL_CACHE, SHORT_DELAY]) } else { Self(&[SMALL_CACHE]) }
     }
 
     /// Restores the defaults of Linux.
     pub(super) const fn usual_write_back(is_appliance: bool) -> Self {
-        if is_appliance { Self(&[USUAL_CACHE, USUAL_DELAY]) } else { Self(&[USUAL_CACHE]) }
+        if is_appliance { Self(&[NO_BARRIER, USUAL_CACHE, USUAL_DELAY]) } else { Self(&[USUAL_CACHE]) }
     }
 
     /// Runs the script on a thread of its own. Returns none if the guest has no agent.
@@ -148,6 +157,10 @@ pub(super) enum Errand {
 impl Errand {
     pub(super) const fn new(script: Script) -> Self {
         Self::Due { script, at_ms: 0, failures: 0 }
+    }
+
+    pub(super) fn is_in_guest(&self) -> bool {
+        matches!(self, Self::Running { thread, .. } if !thread.is_finished())
     }
 
     /// Begins an attempt that is due, or takes the outcome of one that has ended.

@@ -81,6 +81,7 @@ impl Section<'_> {
         lines.extend(self.branches());
         lines.extend(self.notes());
         lines.extend(self.containers());
+        lines.extend(self.images());
         lines.extend(self.appliance());
         lines.extend(self.proofs());
         lines.push(format!("ports: {}", self.ports()));
@@ -111,11 +112,23 @@ impl Section<'_> {
         Some(format!("containers: {states}"))
     }
 
+    fn images(&self) -> Option<String> {
+        let containers = self.service.overview.application.as_ref()?.containers.as_deref()?;
+        let known =
+            containers.iter().filter_map(|it| Some(format!("{} has {}", it.name, it.image.as_ref()?)));
+        let mut images = Vec::from_iter(known);
+        images.dedup();
+        (!images.is_empty()).then(|| format!("images: {}", images.join(", ")))
+    }
+
     /// The age of the appliance, which gets no security updates by itself.
     fn appliance(&self) -> Option<String> {
         let application = self.service.overview.application.as_ref().filter(|it| it.containers.is_some())?;
         let age = match application.appliance_built_ms {
             Some(built_ms) => format!("built {}", self.report.ago(built_ms)),
+            None if self.service.status.durability == DurabilityMode::Disk => {
+                "of version 0.4.0 or older, so a failover can lose an answered upload".to_owned()
+            }
             None => "of version 0.4.0 or older".to_owned(),
         };
         Some(format!(

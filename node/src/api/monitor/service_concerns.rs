@@ -113,6 +113,13 @@ pub(super) fn application(service_health: &Sample, primary: &Primary) -> Vec<Con
         Concern::new(impact, what, "If this lasts, read its log:").command(command)
     };
     let pending = |what: &str| Concern::new(Impact::Pending, what, "This should end by itself.");
+    if service_health.is_unsynced {
+        let what = "Its answers wait, because the guest has not synced its files.";
+        let next = "This ends when the other nodes have its writes. If it lasts, read the guest's messages:";
+        all.push(
+            Concern::new(Impact::Impairment, what, next).command(format!("snapctl console {service} --log")),
+        );
+    }
     for volume in service_health.absent_shares.iter().take(LISTED_MAX) {
         all.push(Concern::new(
             Impact::Impairment,
@@ -144,7 +151,9 @@ pub(super) fn application(service_health: &Sample, primary: &Primary) -> Vec<Con
             }
             if !containers.iter().any(Container::is_running) {
                 let next = "Unless the service is being created or has just booted, start them:";
-                let command = format!("snapctl exec {service} -- compose up --detach");
+                let project = containers.iter().find_map(|container| container.name.split_once('/'));
+                let option = project.map(|(project, _)| format!(" -p {project}")).unwrap_or_default();
+                let command = format!("snapctl exec {service} -- compose{option} up --detach");
                 all.push(Concern::new(Impact::Outage, "No container runs.", next).command(command));
             }
         }

@@ -259,6 +259,7 @@ impl Driver {
             unapplied: Vec::new(),
             docker: self.policy.is_compose.then(|| self.containers.docker().clone()),
             is_nearly_full: self.containers.is_nearly_full,
+            is_unsynced: self.containers.is_unsynced,
             absent_shares: self.containers.absent_shares.clone(),
             replication: if is_served { self.replication(now_ms) } else { Replication::default() },
             site: self.site(),

@@ -14,7 +14,7 @@ use crate::service::command::Command;
 use crate::service::commit::Target;
 use crate::service::proxy::direct::connect_with_priority;
 use crate::service::types::ProblemKind;
-use crate::service::types::application::{Docker, absent_shares, is_nearly_full};
+use crate::service::types::application::{Docker, absent_shares, is_nearly_full, is_unsynced};
 
 /// Fits the 128 containers that the appliance reports.
 const REPORT_BYTES_MAX: u64 = 16 << 10;
@@ -23,6 +23,8 @@ const REPORT_BYTES_MAX: u64 = 16 << 10;
 const INTERVAL_MS: u64 = 2_500;
 const TIMEOUT: Duration = Duration::from_secs(6);
 
+const UNSYNCED: &str = "the guest's answers wait, because it has not synced its files";
+
 #[derive(Default)]
 pub(crate) struct ContainerWatch {
     /// The term of the VM that `docker` describes.
@@ -30,6 +32,8 @@ pub(crate) struct ContainerWatch {
     docker: Docker,
     /// Whether the guest's data disk is nearly full.
     pub(crate) is_nearly_full: bool,
+    /// Whether the guest's answers wait for a sync of its files.
+    pub(crate) is_unsynced: bool,
     /// The volumes whose file servers do not answer.
     pub(crate) absent_shares: Vec<String>,
     /// The time of the next request. It is `u64::MAX` while one is in progress.
@@ -67,6 +71,7 @@ impl ContainerWatch {
         }
         self.due_ms = cx.now_ms() + INTERVAL_MS;
         self.is_nearly_full = is_nearly_full(report);
+        self.is_unsynced = is_unsynced(report);
         let docker = Docker::parse(report);
         let absent = absent_shares(report);
         let mut failing: Vec<String> = absent
@@ -74,7 +79,9 @@ impl ContainerWatch {
             .map(|volume| format!("the server of the volume {volume} does not answer"))
             .collect();
         failing.extend(docker.failing().map(|it| format!("the container {}", it.describe())));
-        if docker == Docker::Unaddressed {
+        if self.is_unsynced {
+            cx.show(ProblemKind::Containers, UNSYNCED.to_owned());
+        } else if docker == Docker::Unaddressed {
             cx.show(ProblemKind::Containers, "the guest has no address on the LAN".to_owned());
         } else if docker.containers().is_none() {
             // This happens at every boot, so it is not logged.

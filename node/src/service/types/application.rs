@@ -2,17 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The most characters that are kept of a container's name or state.
+/// The most characters that are kept of a container's name or state, and of its image.
 const WORD_CHARS_MAX: usize = 64;
+const IMAGE_CHARS_MAX: usize = 160;
 
 /// A container, as the guest describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
-    /// The name of its service in the Compose file.
+    /// The name of its service in the Compose file, after `PROJECT/` if the guest has several projects.
     pub name: String,
     /// The result of its health check, `failed` after an exit with an error, `stopped` or `missing` if it is a server
     /// that does not run, or else Docker's word for its state.
     pub state: String,
+    /// The name of its image with the version or the date of that, if the appliance knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
 }
 
 impl Container {
@@ -32,7 +36,7 @@ impl Container {
 
     /// Describes the state, to follow the words "the container".
     pub(crate) fn describe(&self) -> String {
-        let Self { name, state } = self;
+        let Self { name, state, .. } = self;
         match state.as_str() {
             "failed" | "stopped" => format!("{name} has {state}"),
             "created" => format!("{name} has not been started"),
@@ -80,7 +84,11 @@ impl Docker {
         match serde_json::from_str::<Option<Vec<Container>>>(lines.next().unwrap_or_default()) {
             Ok(Some(_)) if lines.next() == Some("unaddressed") => Self::Unaddressed,
             Ok(Some(all)) => {
-                let clean = |it: &Container| Container { name: plain(&it.name), state: plain(&it.state) };
+                let clean = |it: &Container| Container {
+                    name: plain(&it.name),
+                    state: plain(&it.state),
+                    image: image_of(report, &it.name),
+                };
                 Self::Lists {
                     containers: all.iter().map(clean).collect(),
                     appliance_built_ms: built_ms(report),
@@ -114,6 +122,19 @@ pub(crate) fn is_nearly_full(report: &str) -> bool {
     report.lines().skip(2).any(|line| line == "nearly-full")
 }
 
+/// Whether a report says that the guest's answers wait for a sync of its files.
+pub(crate) fn is_unsynced(report: &str) -> bool {
+    report.lines().skip(2).any(|line| line == "unsynced")
+}
+
+/// The image that a report names for a container.
+fn image_of(report: &str, container: &str) -> Option<String> {
+    let mut images = report.lines().skip(2).filter_map(|line| line.strip_prefix("image ")?.split_once(' '));
+    let (_, image) = images.find(|(name, _)| *name == container)?;
+    let is_plain = |it: &char| it.is_ascii_alphanumeric() || " _.-/:@+()".contains(*it);
+    Some(image.chars().filter(is_plain).take(IMAGE_CHARS_MAX).collect())
+}
+
 /// Lists the volumes whose file servers do not answer, according to a report.
 pub(crate) fn absent_shares(report: &str) -> Vec<String> {
     report.lines().skip(2).filter_map(|line| line.strip_prefix("absent ")).map(plain).collect()
@@ -137,7 +158,10 @@ impl From<&Docker> for Application {
 }
 
 fn plain(text: &str) -> String {
-    text.chars().filter(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).take(WORD_CHARS_MAX).collect()
+    text.chars()
+        .filter(|it| it.is_ascii_alphanumeric() || "_.-/".contains(*it))
+        .take(WORD_CHARS_MAX)
+        .collect()
 }
 
 #[cfg(test)]
@@ -148,7 +172,7 @@ mod tests {
 
     #[test]
     fn the_report_is_frozen() {
-        let containers = vec![Container { name: "db".to_owned(), state: "healthy".to_owned() }];
+        let containers = vec![Container { name: "db".to_owned(), state: "healthy".to_owned(), image: None }];
         let report = format!("working\n{}\n", serde_json::to_string(&containers).unwrap());
         let bytes = crate::frozen::assert_bytes("appliance-report", &[report.into_bytes()]).remove(0);
         assert_eq!(
@@ -164,7 +188,7 @@ mod tests {
         fn a_guest_cannot_put_markup_into_a_name(name in any::<String>(), state in any::<String>()) {
             let report = format!("working\n{}", serde_json::json!([{ "name": name, "state": state }]));
             let text = Docker::parse(&report).containers().unwrap()[0].describe();
-            prop_assert!(text.chars().all(|it| it.is_ascii_alphanumeric() || " _.-".contains(it)), "{text}");
+            prop_assert!(text.chars().all(|it| it.is_ascii_alphanumeric() || " _.-/".contains(it)), "{text}");
         }
     }
 
@@ -184,7 +208,18 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_has_the_age_of_the_appliance() {
+    fn a_container_has_the_image_of_its_own_project_without_markup() {
+        let containers = r#"[{"name":"a/db","state":"running"},{"name":"own","state":"running"}]"#;
+        let report =
+            format!("working\n{containers}\nunsynced\nimage b/db redis:7\nimage a/db pg:17 (<17.2>\x1b)\n");
+        let docker = Docker::parse(&report);
+        let images = Vec::from_iter(docker.containers().unwrap().iter().map(|it| it.image.as_deref()));
+        assert_eq!(images, [Some("pg:17 (17.2)"), None]);
+        assert!(is_unsynced(&report) && !is_unsynced("working\n[]\n"));
+    }
+
+    #[test]
+    fn a_further_line_has_the_age_of_the_appliance() {
         let docker = Docker::parse("working\n[]\nnearly-full\nbuilt 1800000000\n");
         assert_eq!(Application::from(&docker).appliance_built_ms, Some(1_800_000_000_000));
     }

@@ -120,6 +120,8 @@ pub(crate) struct ServiceHealth {
     pub(crate) docker: Option<Docker>,
     /// Whether that application's disk is nearly full.
     pub(crate) is_nearly_full: bool,
+    /// Whether the appliance's answers wait for a sync of its files.
+    pub(crate) is_unsynced: bool,
     /// That application's volumes whose file servers do not answer.
     pub(crate) absent_shares: Vec<String>,
     pub(crate) replication: Replication,

@@ -8,7 +8,7 @@ data_mib=$((first_slot_mib + 2 * slot_mib))
 entry_sectors_max=$(((1 << 32) - 1))
 repository=sustain.invalid/image
 # What snapctl may expect of this appliance.
-features='lan exact-files shares large-disk'
+features='lan exact-files shares large-disk barrier projects terminal'
 
 fail() {
     echo "$*" >&2
@@ -78,9 +78,47 @@ take_turn() {
     flock 9
 }
 
+# projects REVISION_DIR: lists the directories of its projects, in the order in which they start.
+projects() {
+    if [ -e "$1/order" ]; then sed "s|^|$1/projects/|" "$1/order"; else echo "$1"; fi
+}
+
+# project_name PROJECT_DIR
+project_name() {
+    sed -n 's/^  "name": "\([^"]*\)".*/\1/p' "$1/compose.json"
+}
+
+# prefix PROJECT_DIR: prints what precedes the names of its services. That is PROJECT/ if the guest has several.
+prefix() {
+    case $1 in */projects/*) echo "${1##*/}/" ;; esac
+}
+
+# name_format REVISION_DIR: prints the template with which Docker gives a container that name.
+name_format() {
+    [ ! -e "$1/order" ] || printf %s '{{index .Config.Labels "com.docker.compose.project"}}/'
+    printf %s '{{index .Config.Labels "com.docker.compose.service"}}'
+}
+
+# qualify REVISION_DIR NAME: prints the full name of the only service that has this one.
+qualify() {
+    local found
+    if [ ! -e "$1/order" ]; then
+        printf '%s\n' "${2#"$(project_name "$1")/"}"
+        return
+    fi
+    found=$(NAME=$2 awk '{ split($1, parts, "/") }
+        $1 == ENVIRON["NAME"] || parts[2] == ENVIRON["NAME"] { printf "%s%s", count++ ? ", " : "", $1 }' \
+        "$1/containers")
+    case $found in
+    '') fail "the application has no container $2" ;;
+    *,*) fail "several projects have a container $2; name one of $found" ;;
+    esac
+    echo "$found"
+}
+
 # show_logs [SERVICE]: writes the end of the containers' logs to standard error, without colours.
 show_logs() {
-    compose logs --tail 10 "$@" | sed "s/$(printf '\033')\[[0-9;]*[A-Za-z]//g" >&2
+    compose logs --tail=10 -- "$@" | sed "s/$(printf '\033')\[[0-9;]*[A-Za-z]//g" >&2
 }
 
 # without_mount_options COMMAND...: runs it, and removes the options of a failed mount from its messages. They can

@@ -23,16 +23,32 @@ const PASSES_MAX: u64 = 2;
 /// How long a requested snapshot waits for the guest to sync. No other snapshot can begin meanwhile.
 const SYNC_PATIENCE: Duration = Duration::from_secs(3);
 
+/// How a guest was told to write its data back, with its number of resets at that time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Order {
+    /// It has the setting of a boot: the usual one, and in the appliance the barrier.
+    None,
+    /// It is being prepared for disk mode.
+    Draining,
+    Short(u64),
+    Usual(u64),
+}
+
+impl Order {
+    const fn is_for_disk_mode(self) -> bool {
+        matches!(self, Self::Draining | Self::Short(_))
+    }
+}
+
 /// The guest's setting for write-back, which a reboot resets.
 #[derive(Debug)]
 pub(super) struct WriteBack {
-    /// The guest's number of resets when the short setting was ordered. None stands for the usual setting.
-    short_since: Option<u64>,
+    order: Order,
     errand: Errand,
 }
 
 impl WriteBack {
-    pub(super) const USUAL: Self = Self { short_since: None, errand: Errand::Done };
+    pub(super) const AFTER_BOOT: Self = Self { order: Order::None, errand: Errand::Done };
 }
 
 impl Running {
@@ -50,7 +66,10 @@ impl Running {
     /// Chooses the coverage of a VM that has just started or powered off.
     pub(in crate::service::vm) fn begin_coverage(&mut self, start: Start) {
         self.recording.cover_memory(&self.settings.signals.log);
-        self.write_back = WriteBack::USUAL;
+        self.write_back = WriteBack::AFTER_BOOT;
+        if start == Start::Resumed {
+            self.write_back.order = Order::Usual(self.vm.kernel_state().resets);
+        }
         self.recording.synced_period =
             self.log().disk_period().filter(|_| start == Start::Resumed && self.vm.is_memory_optional());
         if start != Start::Booted {
@@ -113,6 +132,10 @@ impl Running {
                 }
             }
             (Some(present), Coverage::Draining { period, sync, wait }) if *period == present => {
+                // An earlier order could otherwise remove the barrier after the sync.
+                if self.write_back.errand.is_in_guest() {
+                    return;
+                }
                 sync.advance(now_ms, &mut *self.vm);
                 let has_synced = matches!(sync, Errand::Done);
                 let has_waited = matches!(sync, Errand::Due { .. })
@@ -126,28 +149,31 @@ impl Running {
                 }
             }
             (Some(period), _) => {
-                let sync = Errand::new(Script::SYNC);
+                let sync = Errand::new(Script::last_sync(self.is_appliance));
+                self.write_back.order = Order::Draining;
                 self.recording.coverage = Coverage::Draining { period, sync, wait: WriteBackWait::default() };
             }
         }
     }
 
-    /// Keeps the guest's write-back short in disk mode.
+    /// Keeps the guest's write-back short in disk mode, and removes the appliance's barrier in the other modes.
     fn adjust_write_back(&mut self) {
         // The agent runs one command at a time, and the sync comes first.
         if matches!(self.recording.coverage, Coverage::Draining { .. }) {
             return;
         }
-        let short_since = (self.recording.coverage.has_cuts() || self.log().disk_period().is_some())
-            .then(|| self.vm.kernel_state().resets);
+        let resets = self.vm.kernel_state().resets;
         let write_back = &mut self.write_back;
-        if short_since != write_back.short_since && !matches!(write_back.errand, Errand::Running { .. }) {
-            let script = if short_since.is_some() {
-                Script::short_write_back(self.is_appliance)
+        let (order, script) =
+            if self.recording.coverage.has_cuts() || self.settings.signals.log.disk_period().is_some() {
+                (Order::Short(resets), Script::short_write_back(self.is_appliance))
             } else {
-                Script::usual_write_back(self.is_appliance)
+                (Order::Usual(resets), Script::usual_write_back(self.is_appliance))
             };
-            *write_back = WriteBack { short_since, errand: Errand::new(script) };
+        let is_as_booted =
+            !self.is_appliance && !order.is_for_disk_mode() && !write_back.order.is_for_disk_mode();
+        if order != write_back.order && !is_as_booted && !write_back.errand.is_in_guest() {
+            *write_back = WriteBack { order, errand: Errand::new(script) };
         }
         write_back.errand.advance(self.clock.now_ms(), &mut *self.vm);
     }

@@ -248,7 +248,7 @@ impl Running {
             boot_hold: BootHold::Unneeded,
             leaving: Leaving::No,
             is_appliance: false,
-            write_back: WriteBack::USUAL,
+            write_back: WriteBack::AFTER_BOOT,
             writing,
             read_back: ReadBack::default(),
         };
