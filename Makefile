@@ -70,7 +70,7 @@ PARTS_OF_SLOW_TIER = $(filter-out test-slow, \
 # The exception is test-faults, which without a slice runs the mode in DURABILITY.
 SCENARIOS := lan sites uplink bridged witness
 SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS)) command
-SLICES.test-compose := projects moving shares application gitea disk faults
+SLICES.test-compose := projects moving shares application gitea disk faults stacks barrier uploads
 SLICES.test-connections := gateway lan dns page
 SLICES.test-package := install features systemd arm64
 SLICES.soak-household := weeks trims
@@ -351,6 +351,11 @@ test-compose: setup-compose ## Read projects, take an application through kills,
 	$(if $(filter disk,$(SLICES)), \
 		SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode))
 	$(if $(filter faults,$(SLICES)),$(call CHECK_FAULTS,guest_with_faults,compose::faults))
+	$(if $(filter stacks,$(SLICES)),$(SLOW) --test suite -E 'test(/^compose::stacks::/)')
+	$(if $(filter barrier,$(SLICES)),$(SLOW) --test suite --no-capture -E 'test(/^compose::barrier::guest_has/)')
+	$(if $(filter uploads,$(SLICES)), \
+		dev/scripts/setup-packages dnsmasq-base:/usr/sbin/dnsmasq; \
+		$(SLOW) --test suite -E 'test(/^compose::barrier::.*_through_kills$$/)')
 
 # A slice is `async`, a mode and one of its scenarios, or `command`, which has a service without a VM.
 FAULTS_SLICE = $(subst -, ,$(if $(SLICE),$(SLICES),$(or $(DURABILITY),async)))

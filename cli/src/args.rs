@@ -63,6 +63,7 @@ pub(crate) enum Command {
     Plan(commands::plan::PlanArgs),
     Console(commands::console::ConsoleArgs),
     Exec(commands::exec::ExecArgs),
+    Shell(commands::exec::ShellArgs),
     Logs(commands::logs::LogsArgs),
     Move(commands::move_service::MoveArgs),
     Copy(commands::copy::CopyArgs),

@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Cluster commands",
         &["invite", "join", "remove", "drain", "undrain", "allow", "node", "upgrade", "key", "plan"],
     ),
-    ("Guest commands", &["console", "exec", "logs", "move", "copy", "shrink"]),
+    ("Guest commands", &["console", "exec", "shell", "logs", "move", "copy", "shrink"]),
     ("Recovery commands", &["rollback", "export", "drill", "resolve", "declare-lost", "archive", "recover"]),
     ("Snapshot commands", &["log", "pin", "pins", "unpin", "ls", "cp", "diff", "mount", "cat"]),
     ("Store commands", &["push", "gather", "rebase", "gc", "verify"]),

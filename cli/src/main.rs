@@ -33,6 +33,7 @@ mod session;
 mod sizes;
 mod snapshot_name;
 mod target;
+mod terminal;
 mod text;
 mod tilde;
 mod upload;
@@ -109,6 +110,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Service(args) => commands::service::run(*args, &selection, output),
         Command::Console(args) => commands::console::run(args, &selection, output),
         Command::Exec(args) => commands::exec::run(args, &selection, output),
+        Command::Shell(args) => commands::exec::shell(args, &selection, output),
         Command::Logs(args) => commands::logs::run(args, &selection, output),
         Command::Export(args) => commands::export::run(args, &selection, output),
         Command::Rollback(args) => commands::rollback::run(args, &selection, output),

@@ -29,7 +29,7 @@ pub(crate) struct LogsArgs {
     /// Service name
     service: ServiceName,
 
-    /// Services of the Compose file [default: all]
+    /// Services of the Compose file; with several projects also PROJECT/SERVICE, or a PROJECT [default: all]
     #[arg(value_name = "CONTAINER")]
     containers: Vec<String>,
 

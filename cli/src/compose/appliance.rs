@@ -34,6 +34,11 @@ pub(crate) struct Appliance {
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct Features(String);
 
+fn lacks(what: &str) -> Failure {
+    let hint = format!("{HOW_TO_GET}; `service update --appliance` gives it to an existing service");
+    Failure::new(exit::FAILURE, format!("this version of the appliance cannot {what}")).with_hint(hint)
+}
+
 impl Features {
     /// The file in an appliance's system partition that names its features.
     pub(crate) const FILE: &str = "/usr/lib/sustain/common.sh";
@@ -47,6 +52,16 @@ impl Features {
     /// Whether it can use a disk of more than [`SMALL_DISK_BYTES_MAX`].
     pub(crate) fn has_large_disk(&self) -> bool {
         self.has("large-disk")
+    }
+
+    /// Whether it can run several projects, and keeps a first revision that does not become healthy.
+    pub(crate) fn has_projects(&self) -> bool {
+        self.has("projects")
+    }
+
+    /// Fails unless it has a feature, for which `what` completes the words "it cannot".
+    pub(crate) fn require(&self, feature: &str, what: &str) -> Result<(), Failure> {
+        if self.has(feature) { Ok(()) } else { Err(lacks(what)) }
     }
 
     fn has(&self, feature: &str) -> bool {
@@ -71,20 +86,15 @@ impl Features {
 
     /// Fails if the appliance cannot run the project as its plan says.
     pub(crate) fn check(&self, project: &mut Project) -> Result<(), Failure> {
-        let refuse = |what| {
-            let hint = format!("{HOW_TO_GET}; `service update --appliance` gives it to an existing service");
-            Err(Failure::new(exit::FAILURE, format!("this version of the appliance cannot {what}"))
-                .with_hint(hint))
-        };
-        if project.record.has_shares && !self.has("shares") {
-            return refuse("use NFS or CIFS volumes");
+        if project.record.has_shares {
+            self.require("shares", "use NFS or CIFS volumes")?;
         }
         if self.has_exact_files() {
             return Ok(());
         }
         for (volume, import) in &project.imports {
             if !import.directory.as_os_str().is_empty() {
-                return refuse("import a directory of a tar file");
+                return Err(lacks("import a directory of a tar file"));
             }
             if !import.has_owner {
                 let warning =
@@ -99,6 +109,11 @@ impl Features {
 impl Appliance {
     pub(crate) fn features(&self) -> Features {
         Features(std::fs::read_to_string(self.disk.with_file_name("features")).unwrap_or_default())
+    }
+
+    /// The time at which it was built, in milliseconds since 1970. Its package keeps that of the file `version`.
+    pub(crate) fn built_ms(&self) -> Option<u64> {
+        u64::try_from(self.disk.with_file_name("version").metadata().ok()?.mtime()).ok()?.checked_mul(1_000)
     }
 
     /// Fails if this version of the appliance would have no network.

@@ -21,6 +21,9 @@ const LARGE_BYTES: u64 = 50 << 30;
 /// The numbers by which `statfs` names NFS, CIFS and SMB 2.
 const NETWORK_FILE_SYSTEMS: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
 
+/// The file in a checkout that lists the mounts which were left out. Docker may create them again, without their data.
+pub(crate) const DATA_LIST: &str = ".sustain-data";
+
 const USE_A_SHARE: &str = "an NFS or CIFS volume leaves a folder on its server (docs/guide/moving.md)";
 
 /// A mount that exists on this machine.
@@ -72,19 +75,31 @@ impl Packed {
     }
 }
 
-/// Packs the mounts that exist on this machine, each without the mounts inside it. In an update, `installed` is the
-/// guest's list of mounts, whose uploads need no room.
+/// Packs the mounts that exist on this machine, each without the mounts inside it. An upload that the guest has
+/// installed needs no room.
 pub(crate) fn pack(
     host: &Host,
     project: &mut Project,
     format: Format,
     room: &mut Room,
-    installed: Option<&str>,
 ) -> Result<(), Failure> {
     let mounts = &project.translation.mounts;
     let warnings = &mut project.translation.warnings;
+    let directory = &project.record.directory;
+    let listed = match std::fs::read_to_string(directory.join(DATA_LIST)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        listed => listed.map_err(cannot("read", &directory.join(DATA_LIST)))?,
+    };
+    let left_out =
+        Vec::from_iter(listed.trim_start_matches('\u{feff}').lines().map(|line| directory.join(line)));
     for (place, Mount { source, is_required }) in mounts {
-        if !is_required && source.metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        let installed = project.earlier_mounts.get(place);
+        let is_absent = source.metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        if installed.is_some() && !is_absent && left_out.contains(source) {
+            warnings.push(format!("{} is not uploaded, because {DATA_LIST} lists it", source.display()));
+            continue;
+        }
+        if project.borrowed.contains_key(place) || (is_absent && (!is_required || installed.is_some())) {
             continue;
         }
         let explain = |failure: Failure| Failure {
@@ -97,7 +112,8 @@ pub(crate) fn pack(
         else {
             return Err(explain(Failure::new(exit::USAGE, "the name of its file is not plain text")));
         };
-        let inner = mounts.keys().filter_map(|other| other.strip_prefix(place).ok());
+        let inner =
+            mounts.keys().chain(&project.other_mounts).filter_map(|other| other.strip_prefix(place).ok());
         tree.excluded = inner.map(|path| tree.directory.join(path)).collect();
         tree.excluded.extend(host.path("").canonicalize());
         // A mount of the home directory must not take the registries' passwords along.

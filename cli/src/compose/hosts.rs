@@ -23,20 +23,21 @@ const INDISPENSABLE_MAX: usize = 3;
 const SAMPLES: u64 = 1_024;
 const SAMPLE_BYTES: usize = 64 << 10;
 
-/// Adds warnings to the project, and fails if it cannot work.
+/// Adds warnings to the projects, and fails if they cannot work.
 pub(crate) fn check(
     client: &Client,
     host: &Host,
-    project: &mut Project,
+    projects: &mut [Project],
     spec: &ServiceSpec,
 ) -> Result<(), Failure> {
     let nodes = client.get_within(routes::HOSTS, None)?;
-    if project.network == Network::Gateway {
+    for project in projects.iter_mut().filter(|project| project.network == Network::Gateway) {
         check_shares(&nodes, project, spec)?;
     }
-    let mounts = project.packed.values().filter(|packed| !packed.is_unchanged);
+    let mounts = projects.iter().flat_map(|it| it.packed.values()).filter(|packed| !packed.is_unchanged);
     let mut sources = Vec::from_iter(mounts.map(|packed| (&packed.parcel.tree, packed.parcel.size().bytes)));
-    sources.extend(project.imports.values().map(|import| (&import.tree, import.size.bytes)));
+    let imports = projects.iter().flat_map(|project| project.imports.values());
+    sources.extend(imports.map(|import| (&import.tree, import.size.bytes)));
     let mut bytes: u64 = sources.iter().map(|(_, bytes)| bytes).sum();
     if nodes.iter().all(|node| is_ample(node, bytes)) {
         return Ok(());
@@ -46,7 +47,9 @@ pub(crate) fn check(
         bytes += compressed_bytes(host, tree, plain_bytes)?;
     }
     let warnings = check_space(&nodes, bytes)?;
-    project.translation.warnings.extend(warnings);
+    if let Some(last) = projects.last_mut() {
+        last.translation.warnings.extend(warnings);
+    }
     Ok(())
 }
 

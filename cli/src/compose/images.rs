@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
@@ -10,14 +11,42 @@ use sustain_node::operations::Failure;
 use crate::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT};
 
 /// The guest names each image by its ID in this repository, so loading one never changes what a running version uses.
-const REPOSITORY: &str = "sustain.invalid/image";
+pub(super) const REPOSITORY: &str = "sustain.invalid/image";
 
-pub(super) struct Image {
+/// The label in which an image names its version.
+const VERSION_LABEL: &str = "org.opencontainers.image.version";
+const VERSION_CHARS_MAX: usize = 40;
+
+/// What the guest remembers of an image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Origin {
+    /// The version that the image names, or else the day on which it was built, or else the beginning of its ID.
+    pub(super) version: String,
+    /// Whether an update without files looks for a newer one in its registry.
+    pub(super) is_followed: bool,
+    /// Whether it has a health check, or exposes a TCP port.
+    pub(super) is_checked: bool,
+}
+
+impl Origin {
+    /// The image's name without its digest, and its version.
+    pub(super) fn describe(&self, reference: &str) -> String {
+        let name = reference.split('@').next().unwrap_or_default();
+        let text =
+            if self.version.is_empty() { name.to_owned() } else { format!("{name} ({})", self.version) };
+        text.replace(char::is_control, "")
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Image {
     pub(super) reference: String,
     /// The hash of the image's configuration, which covers its layers.
     pub(super) id: String,
     /// Whether the reference has a digest that could not be checked.
     pub(super) is_unverified: bool,
+    pub(super) origin: Origin,
     /// Where the image is, in skopeo's syntax, unless the guest has it.
     source: Option<String>,
     config: Value,
@@ -54,6 +83,20 @@ fn registry_source(reference: &str) -> String {
     }
 }
 
+fn origin_of(config: &Value, id: &str) -> Origin {
+    let settings = &config["config"];
+    let day = config["created"].as_str().and_then(|time| time.get(..10));
+    let version = settings["Labels"][VERSION_LABEL].as_str().filter(|it| !it.is_empty()).or(day);
+    let version = version.or(id.get(..8)).unwrap_or_default();
+    let test = &settings["Healthcheck"]["Test"][0];
+    let mut ports = settings["ExposedPorts"].as_object().into_iter().flat_map(serde_json::Map::keys);
+    Origin {
+        version: version.chars().filter(char::is_ascii_graphic).take(VERSION_CHARS_MAX).collect(),
+        is_followed: false,
+        is_checked: (test.is_string() && test != "NONE") || ports.any(|port| !port.ends_with("/udp")),
+    }
+}
+
 fn skopeo(host: &Host) -> Command {
     let mut command = Command::new("skopeo");
     command.current_dir(host.path("")).args(["--tmpdir=.", "--override-os=linux", "--override-arch=amd64"]);
@@ -67,9 +110,9 @@ fn skopeo(host: &Host) -> Command {
 }
 
 impl Image {
-    pub(super) fn in_guest(reference: &str, id: &str) -> Self {
+    pub(super) fn in_guest(reference: &str, id: &str, origin: Origin) -> Self {
         let reference = reference.to_owned();
-        Self { reference, id: id.to_owned(), is_unverified: false, source: None, config: Value::Null }
+        Self { reference, id: id.to_owned(), is_unverified: false, origin, source: None, config: Value::Null }
     }
 
     pub(super) fn in_registry(host: &Host, reference: &str) -> Result<Self, Failure> {
@@ -85,7 +128,15 @@ impl Image {
             Failure::new(exit::FAILURE, format!("{reference} has no valid configuration: {error}"))
         })?;
         let id = super::short_id(blake3::hash(printed.data.as_bytes()));
-        Ok(Self { reference: reference.to_owned(), id, is_unverified: false, source: Some(source), config })
+        let origin = origin_of(&config, &id);
+        Ok(Self {
+            reference: reference.to_owned(),
+            id,
+            is_unverified: false,
+            origin,
+            source: Some(source),
+            config,
+        })
     }
 
     /// The paths at which the image asks for a volume.

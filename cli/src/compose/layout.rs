@@ -22,6 +22,8 @@ pub(super) struct Layout {
     /// Whether the selected directory contains anything, and whether it has an entry with its owner and mode.
     has_contents: bool,
     pub(super) has_own_entry: bool,
+    /// Whether it is an archive that has an entry for its top.
+    is_packed_inside: bool,
     /// A name that leads out of the volume.
     pub(super) escaping: Option<PathBuf>,
     /// Whether `tar --acls` has stored an ACL as text, and whether `tar --xattrs` has stored one as an attribute.
@@ -89,6 +91,7 @@ impl Layout {
             Some('h') => rest.split(" link to ").next(),
             _ => None,
         };
+        self.is_packed_inside |= rest == "./";
         self.add(Path::new(name.unwrap_or(rest)), kind == Some('d'));
     }
 
@@ -112,7 +115,12 @@ impl Layout {
         let near = self.named.iter().filter(is_near);
         let best =
             near.max_by_key(|named| (has_key(named), named.ends_with("_data"), named.components().count()));
-        let likely = best.map_or(common, PathBuf::as_path);
+        // An archive with the entry `./` was packed inside a directory, which is the volume unless it is Docker's.
+        let likely = match best {
+            Some(best) if !self.is_packed_inside || best.ends_with("_data") => best,
+            _ if self.is_packed_inside => return None,
+            _ => common,
+        };
         (!likely.as_os_str().is_empty()).then_some(likely)
     }
 }

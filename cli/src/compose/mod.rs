@@ -8,28 +8,39 @@
 //! | `supply`, `images`, `image_archive`, `builder` | find or build the images |
 //! | `files`, `aliases` | the bind mounts, and those that share a directory |
 //! | `volumes`, `layout`, `local_docker` | find the data of imported volumes |
+//! | `record` | what the guest remembers of a project |
+//! | `resident`, `neighbours`, `stacks` | the projects that a guest has, what they share, and a directory of new ones |
+//! | `originals` | the project's own files, which the guest keeps |
 //! | `room`, `hosts` | check that the guest and the nodes can take the application |
-//! | `plan` | says what will happen |
+//! | `plan`, `changes` | say what will happen, and how that differs from the present version |
+//! | `renewal` | looks for newer images |
 //! | `revision` | one version of the application, with everything that it needs |
 //! | `stage` | sends a revision to the guest |
 
 mod aliases;
 pub(crate) mod appliance;
 pub(crate) mod builder;
+pub(crate) mod changes;
 pub(crate) mod files;
 pub(crate) mod hosts;
 mod image_archive;
-mod images;
+pub(crate) mod images;
 mod layout;
 pub(crate) mod lines;
 mod local_docker;
+pub(crate) mod neighbours;
+pub(crate) mod originals;
 mod passwords;
 pub(crate) mod plan;
 pub(crate) mod ports;
 pub(crate) mod project;
+pub(crate) mod record;
+pub(crate) mod renewal;
+pub(crate) mod resident;
 pub(crate) mod revision;
 pub(crate) mod room;
 mod sources;
+pub(crate) mod stacks;
 pub(crate) mod stage;
 pub(crate) mod supply;
 mod translate;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 
 use serde::Serialize;
 use sustain_node::appliance_probe;
@@ -12,6 +13,7 @@ use sustain_vmdriver::CommonCpu;
 
 use super::ports::{Network, Published};
 use super::project::{Occasion, Project};
+use super::resident::Resident;
 use super::translate::Cure;
 use super::translate::demands::Demands;
 use super::translate::shares::{Protocol, Share};
@@ -81,7 +83,11 @@ impl Estimate {
 #[derive(Serialize)]
 pub(crate) struct Plan {
     service: String,
+    /// The project's name, if the guest has others.
+    project: Option<String>,
     files: Vec<String>,
+    /// What differs from the present version, in a dry run of an update.
+    pub(crate) changes: Option<Vec<String>>,
     containers: Vec<String>,
     network: Network,
     /// The forwards in the syntax of --forward, or on the LAN the published ports.
@@ -89,6 +95,8 @@ pub(crate) struct Plan {
     copied: Vec<Copied>,
     /// The volumes and mounts that have no data. An update lists none, because the guest may have some.
     empty: Vec<String>,
+    /// The mounts that other projects fill.
+    shared: Vec<String>,
     estimate: Estimate,
     /// The volumes that stay on file servers.
     shares: BTreeMap<String, Share>,
@@ -103,12 +111,17 @@ pub(crate) struct Plan {
     durability: DurabilityMode,
     /// An estimate of what the health checks send to each standby, for the modes that have one.
     check_bytes_per_day: Option<u64>,
-    warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Plan {
-    pub(crate) fn new(project: &Project, spec: &ServiceSpec) -> Self {
+    /// The demands are those of the whole guest, which also has the `others`.
+    pub(crate) fn new(project: &Project, others: &[Resident], spec: &ServiceSpec) -> Self {
         let translation = &project.translation;
+        let mut demands = translation.demands;
+        for (_, service) in others.iter().flat_map(|other| other.section("services")) {
+            service.as_object().into_iter().for_each(|service| demands.add(service));
+        }
         let vm = spec.service.vm.as_ref();
         let durability = spec.settings().durability();
         let check_bytes = match durability {
@@ -116,13 +129,14 @@ impl Plan {
             DurabilityMode::Disk => Some(DISK_CHECK_BYTES),
             _ => None,
         };
-        let tcp = spec.service.forwards.iter().map(|it| format!("{}:{}", it.listen, it.guest_port));
-        let udp = spec.options.udp_forwards.iter().map(|it| format!("{}:{}/udp", it.listen, it.guest_port));
         let mut plan = Self {
             service: spec.service.name.to_string(),
+            project: (!others.is_empty()).then(|| project.record.name.clone()),
+            changes: None,
+            shared: Vec::new(),
             files: project.files.iter().map(|file| file.display().to_string()).collect(),
             containers: translation.services.keys().cloned().collect(),
-            ports: tcp.chain(udp).map(|port| port.trim_start_matches("0.0.0.0:").to_owned()).collect(),
+            ports: forwards(spec, others),
             network: project.network,
             copied: Vec::new(),
             empty: Vec::new(),
@@ -132,11 +146,10 @@ impl Plan {
             has_mounts: !translation.mounts.is_empty(),
             memory_bytes: vm.map_or(0, |vm| vm.memory.get()),
             cpus: vm.map_or(0, |vm| vm.cpus),
-            demands: translation.demands,
+            demands,
             outbound: vm.is_some_and(|vm| vm.outbound),
             durability,
-            check_bytes_per_day: check_bytes
-                .map(|bytes| bytes.saturating_mul(translation.demands.checks_per_day)),
+            check_bytes_per_day: check_bytes.map(|bytes| bytes.saturating_mul(demands.checks_per_day)),
             warnings: translation.warnings.clone(),
         };
         if project.network == Network::Lan {
@@ -150,10 +163,12 @@ impl Plan {
         if project.occasion == Occasion::Update {
             plan.empty.clear();
         }
-        let uncured = translation.curable.iter().filter(|(cure, _)| !is_applied(cure, project, spec));
+        let uncured = translation.curable.iter().filter(|(cure, _)| !is_applied(cure, project, others, spec));
         plan.warnings.extend(uncured.map(|(_, what)| what.clone()));
         plan.compare_demands();
-        plan.compare_ports(project, spec);
+        if others.is_empty() {
+            plan.compare_ports(project, spec);
+        }
         plan
     }
 
@@ -176,6 +191,10 @@ impl Plan {
     fn add_mounts(&mut self, project: &Project) {
         for (place, mount) in &project.translation.mounts {
             let source = mount.source.display().to_string();
+            if let Some(lender) = project.borrowed.get(place) {
+                self.shared.push(format!("{source} is the copy of the project {lender}"));
+                continue;
+            }
             match project.packed.get(place) {
                 None => self.empty.push(format!("{source}, which does not exist")),
                 Some(packed) => {
@@ -211,8 +230,10 @@ impl Plan {
     }
 
     fn compare_demands(&mut self) {
-        let Demands { memory_reserved_bytes, memory_limit_bytes, cpus, .. } = self.demands;
-        let wanted_bytes = memory_reserved_bytes.max(memory_limit_bytes).saturating_add(APPLIANCE_BYTES);
+        let Demands { memory_reserved_bytes, memory_limit_bytes, memory_files_bytes, cpus, .. } =
+            self.demands;
+        let wanted_bytes = memory_reserved_bytes.max(memory_limit_bytes).max(memory_files_bytes);
+        let wanted_bytes = wanted_bytes.saturating_add(APPLIANCE_BYTES);
         if wanted_bytes > self.memory_bytes {
             let gib = wanted_bytes.div_ceil(1 << 30);
             self.warnings
@@ -239,14 +260,23 @@ impl Plan {
         }
     }
 
-    /// Prints the plan as the result of --dry-run.
-    pub(crate) fn report(&self, host: &Host) -> Result<(), Failure> {
-        let warnings: String = self.warnings.iter().map(|it| format!("warning: {}\n", escaped(it))).collect();
-        host.output.result(self, |plan| format!("{}{warnings}nothing was changed", plan.table()))
+    /// Prints the plans as the result of --dry-run. In JSON, several are the list `projects`.
+    pub(crate) fn report(plans: &[Self], host: &Host) -> Result<(), Failure> {
+        let mut text = String::new();
+        for plan in plans {
+            text += &plan.table();
+            text.extend(plan.warnings.iter().map(|it| format!("warning: {}\n", escaped(it))));
+        }
+        text += "nothing was changed";
+        match plans {
+            [only] => host.output.result(only, |_| text),
+            several => host.output.result(&BTreeMap::from([("projects", several)]), |_| text),
+        }
     }
 
     fn table(&self) -> String {
-        let mut table = format!("plan for {}, with durability {}:\n", self.service, self.durability);
+        let project = self.project.as_ref().map(|name| format!("the project {name} of ")).unwrap_or_default();
+        let mut table = format!("plan for {project}{}, with durability {}:\n", self.service, self.durability);
         let mut add = |mut label: &str, lines: &[String]| {
             for line in lines {
                 table += &format!("  {label:15}{}\n", escaped(line));
@@ -255,6 +285,10 @@ impl Plan {
         };
         add("files", &self.files);
         add("containers", &[self.containers.join(", ")]);
+        match self.changes.as_deref() {
+            Some([]) => add("changes", &["none".to_owned()]),
+            changes => add("changes", changes.unwrap_or_default()),
+        }
         if self.network == Network::Lan {
             add("network", &["the guest has its own address on the LAN, from DHCP".to_owned()]);
         }
@@ -263,6 +297,7 @@ impl Plan {
         if self.estimate.bytes > 0 {
             add("time", &[self.estimate.describe()]);
         }
+        add("shared", &self.shared);
         add("starts empty", &self.empty);
         if self.has_empty_volumes && !self.empty.is_empty() && !self.files.is_empty() {
             add("", &["(--import-volumes and --import-volume bring the data of volumes)".to_owned()]);
@@ -308,6 +343,7 @@ impl Plan {
     fn describe_ports(&self) -> String {
         match self.ports.len() {
             0 if self.network == Network::Lan => "only those of containers in the guest's network".to_owned(),
+            0 if self.project.is_some() => "none of its own".to_owned(),
             0 => "none, so no client reaches the application".to_owned(),
             1..=PORTS_SHOWN => self.ports.join(", "),
             count => format!("{} and {} more", self.ports[..PORTS_SHOWN].join(", "), count - PORTS_SHOWN),
@@ -317,6 +353,12 @@ impl Plan {
     fn describe_guest(&self) -> String {
         let cpus = sustain_proto::human::counted(self.cpus.into(), "CPU", "CPUs");
         let demands = match [self.demands.memory_reserved_bytes, self.demands.memory_limit_bytes] {
+            [0, 0] if self.demands.memory_files_bytes > 0 => {
+                format!(
+                    "the file's `tmpfs` and `shm_size` take up to {}",
+                    text::bytes(self.demands.memory_files_bytes)
+                )
+            }
             [0, 0] => "the file does not say how much memory it needs".to_owned(),
             [reserved, 0] => format!("the file reserves {}", text::bytes(reserved)),
             [0, limit] => format!("the file's limits add up to {}", text::bytes(limit)),
@@ -341,17 +383,34 @@ impl Plan {
     }
 }
 
+/// Lists the forwards in the syntax of --forward, without those of the other projects.
+fn forwards(spec: &ServiceSpec, others: &[Resident]) -> Vec<String> {
+    let tcp = spec.service.forwards.iter().map(|it| (it.listen, it.guest_port, ""));
+    let udp = spec.options.udp_forwards.iter().map(|it| (it.listen, it.guest_port, "/udp"));
+    let own = tcp.chain(udp).filter(|(_, port, _)| !is_published(*port, others));
+    own.map(|(listen, port, suffix)| format!("{listen}:{port}{suffix}").trim_start_matches("0.0.0.0:").into())
+        .collect()
+}
+
+fn is_published(port: NonZeroU16, projects: &[Resident]) -> bool {
+    projects.iter().flat_map(|project| &project.record.ports).any(|published| published.port == port)
+}
+
 /// Whether the options include the cure.
-fn is_applied(cure: &Cure, project: &Project, spec: &ServiceSpec) -> bool {
+fn is_applied(cure: &Cure, project: &Project, others: &[Resident], spec: &ServiceSpec) -> bool {
     let tcp = spec.service.forwards.iter().map(|it| (it.listen, it.guest_port));
     let mut forwards = tcp.chain(spec.options.udp_forwards.iter().map(|it| (it.listen, it.guest_port)));
     match cure {
         Cure::OwnForward => {
-            let is_published = |port| project.translation.ports.iter().any(|it| it.port == port);
-            project.network == Network::Lan || forwards.any(|(_, port)| !is_published(port))
+            let is_own = |port| project.translation.ports.iter().any(|it| it.port == port);
+            project.network == Network::Lan
+                || forwards.any(|(_, port)| !is_own(port) && !is_published(port, others))
         }
         Cure::OtherAddress(Published { address, port, .. }) => {
             forwards.all(|(listen, _)| listen != SocketAddr::new(*address, port.get()))
+        }
+        Cure::Neighbour(network) => {
+            others.iter().flat_map(|other| other.resources("networks")).any(|(_, name, _)| name == *network)
         }
         Cure::Avx => spec.hardware.cpu.as_deref().is_some_and(has_avx),
         Cure::Import(volume) => project.imports.contains_key(volume),

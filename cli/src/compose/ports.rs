@@ -27,7 +27,7 @@ impl Network {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Published {
     pub(super) address: IpAddr,
-    pub(super) port: NonZeroU16,
+    pub(crate) port: NonZeroU16,
     pub(super) is_udp: bool,
 }
 
@@ -49,7 +49,7 @@ impl Published {
     }
 
     /// Selects the entries that have this one's number and protocol.
-    fn among<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
+    pub(super) fn among<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
         all.iter().filter(|other| other.port == self.port && other.is_udp == self.is_udp).collect()
     }
 }

@@ -1,85 +1,32 @@
 //! Reads a project with the appliance's own Compose, which merges its files and fills in its variables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
+use sustain_vmdriver::limits::FORWARDS_MAX;
 
 use super::aliases::{self, Aliases, real_path};
 use super::appliance::Appliance;
 use super::files::Packed;
-use super::ports::{Network, Published};
+use super::neighbours::{self, Lent};
+use super::originals::Originals;
+use super::ports::Network;
+use super::record::{Record, Single};
+use super::resident::Resident;
 use super::sources::{Merged, Sources};
 use super::translate::{
-    HOST_FILES, Object, Translation, cleaned, entries, escaped, secret_variables, translate, unescaped,
+    FURTHER_FILES, Object, Surroundings, Translation, cleaned, entries, escaped, secret_variables, translate,
+    unescaped,
 };
 use super::volumes::Import;
 use crate::host::Host;
 
 /// The name of the container of --image.
 const SINGLE_NAME: &str = "app";
-
-/// The settings of the container of --image.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Single {
-    pub(crate) environment: BTreeMap<String, String>,
-    pub(crate) volumes: BTreeSet<String>,
-}
-
-/// What the guest remembers of a project for its next update.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Record {
-    /// The project's name, which is part of the names of its volumes.
-    pub(crate) name: String,
-    pub(crate) ports: Vec<Published>,
-    pub(crate) single: Option<Single>,
-    directory: PathBuf,
-    home: PathBuf,
-    /// The source of each mount, by its path in the guest.
-    mounts: BTreeMap<PathBuf, PathBuf>,
-    /// The ID of each image that the guest has, by its name in the file.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) images: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    aliases: Aliases,
-    /// The anonymous volumes that were given names in order to be imported, each as a service and a path.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) anonymous: BTreeSet<(String, String)>,
-    /// Whether the times in the guest's ledger have fractions of a second.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_exact_times: bool,
-    /// Whether it has volumes on file servers.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_shares: bool,
-}
-
-impl Record {
-    /// Fails if a mount seems to have another place in the guest only because the command runs elsewhere than before.
-    /// The application would find that place empty.
-    fn check_successor(&self, new: &Self) -> Result<(), Failure> {
-        if self.directory == new.directory && self.home == new.home {
-            return Ok(());
-        }
-        let is_outside = |path: &PathBuf| path.starts_with(HOST_FILES);
-        let gains_outside = new.mounts.keys().any(|path| is_outside(path) && !self.mounts.contains_key(path));
-        for (path, source) in &self.mounts {
-            if !new.mounts.contains_key(path) && (is_outside(path) || gains_outside) {
-                let what = format!("the application would no longer see its copy of {}", source.display());
-                return Err(Failure::new(exit::USAGE, what).with_hint(format!(
-                    "put the project in {} as before, and run the command as the user of {}",
-                    self.directory.display(),
-                    self.home.display()
-                )));
-            }
-        }
-        Ok(())
-    }
-}
 
 /// Where a project's data is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,8 +45,13 @@ pub(crate) struct Project {
     pub(crate) network: Network,
     pub(super) files: Vec<PathBuf>,
     pub(super) occasion: Occasion,
-    /// The name that the project has under Docker on this machine.
-    pub(super) docker_name: String,
+    pub(super) originals: Originals,
+    /// The project that fills each mount which this one only uses, by its path in the guest.
+    pub(super) borrowed: BTreeMap<PathBuf, String>,
+    /// The paths in the guest of the mounts that other projects fill.
+    pub(super) other_mounts: Vec<PathBuf>,
+    /// The lines of the earlier version's list of mounts, by their paths in the guest.
+    pub(super) earlier_mounts: BTreeMap<PathBuf, String>,
     /// The names that the volumes have under Docker on this machine, by their keys in the file.
     pub(super) docker_volumes: BTreeMap<String, String>,
     /// The data with which volumes start, by their keys in the file.
@@ -110,7 +62,10 @@ pub(crate) struct Project {
 
 impl Project {
     /// Makes this the successor of the project that the guest runs.
-    pub(crate) fn succeed(&mut self, earlier: Record) -> Result<(), Failure> {
+    fn succeed(&mut self, resident: &Resident) -> Result<(), Failure> {
+        let earlier = resident.record.clone();
+        let lines = resident.mounts().into_iter().map(|(place, line)| (place.to_owned(), line.to_owned()));
+        self.earlier_mounts = lines.collect();
         earlier.check_successor(&self.record)?;
         for (path, source) in &earlier.mounts {
             if !self.record.mounts.keys().any(|mount| path.starts_with(mount)) {
@@ -123,6 +78,8 @@ impl Project {
         }
         self.occasion = Occasion::Update;
         self.record.images = earlier.images;
+        self.record.origins = earlier.origins;
+        self.record.is_barrier_off = earlier.is_barrier_off;
         self.record.has_exact_times = earlier.has_exact_times;
         for (service, target) in &earlier.anonymous {
             if let Err(why) = self.name_volume(service, target) {
@@ -133,6 +90,25 @@ impl Project {
         }
         self.record.anonymous = earlier.anonymous;
         Ok(())
+    }
+
+    /// Reads the names from the model that the project has under Docker. Other projects refer to the first ones.
+    fn take_docker_names(&mut self, mut model: Object, earlier: Option<&Resident>) {
+        self.record.docker_name = model.get("name").map(unescaped).unwrap_or_default();
+        for section in ["networks", "volumes"] {
+            for (key, entry) in entries(&mut model, section) {
+                let Some(name) = entry.get("name").map(unescaped) else { continue };
+                if section == "volumes" {
+                    self.docker_volumes.insert(key.clone(), name.clone());
+                }
+                let key = format!("{section}.{key}");
+                let is_external = entry.get("external").is_some_and(|external| external == true);
+                let first = earlier
+                    .and_then(|earlier| earlier.record.docker_names.get(&key))
+                    .filter(|_| !is_external);
+                self.record.docker_names.insert(key, first.cloned().unwrap_or(name));
+            }
+        }
     }
 
     /// Turns the anonymous volume at a path of a service's container into a named one, and returns its key.
@@ -182,6 +158,7 @@ impl Project {
     }
 }
 
+#[derive(Clone, Copy)]
 pub(crate) struct Reader<'a> {
     pub(crate) host: &'a Host,
     pub(crate) appliance: &'a Appliance,
@@ -189,7 +166,21 @@ pub(crate) struct Reader<'a> {
     pub(crate) name: &'a str,
     pub(crate) network: Network,
     /// The project that this one replaces.
-    pub(crate) earlier: Option<&'a Record>,
+    pub(crate) earlier: Option<&'a Resident>,
+    /// The guest's other projects, unless this is the one with which alone a service is created.
+    pub(crate) neighbours: Option<&'a [Resident]>,
+}
+
+/// Returns the name that a project has under Docker.
+pub(crate) fn docker_name(
+    host: &Host,
+    appliance: &Appliance,
+    paths: &[PathBuf],
+    env_files: &[PathBuf],
+) -> Result<String, Failure> {
+    let mut sources = Sources::new(host, appliance);
+    sources.select(paths, env_files)?;
+    Ok(sources.merge(None)?.model.get("name").map(unescaped).unwrap_or_default())
 }
 
 /// Removes what Compose itself derives from a project's name.
@@ -238,34 +229,66 @@ impl Reader<'_> {
             ));
         }
         let variables = sources.variables(&secret_variables(&model))?;
+        let mut record = self.record(&name, &sources.directory);
+        let lent = Lent::new(self.neighbours(), self.earlier);
+        let files = record.files().to_owned();
         let translated = |aliases: &Aliases| {
-            translate(model.clone(), &sources.directory, &variables, self.network, aliases)
+            let directory = &sources.directory;
+            let network = self.network;
+            translate(
+                model.clone(),
+                Surroundings {
+                    directory,
+                    files: &files,
+                    variables: &variables,
+                    network,
+                    aliases,
+                    lent: &lent,
+                },
+            )
         };
-        let mut aliases = self.earlier.map(|record| record.aliases.clone()).unwrap_or_default();
-        let installed = Vec::from_iter(self.earlier.iter().flat_map(|record| record.mounts.keys()));
-        let is_installed =
-            |place: &Path| installed.iter().any(|old| place.starts_with(old) || old.starts_with(place));
-        warnings.extend(aliases::extend(
-            &mut aliases,
-            &translated(&Aliases::new()).mounts,
-            is_installed,
-            real_path,
-        ));
-        let mut project = self.project(translated(&aliases), &sources.directory)?;
-        project.record.name = name;
-        project.record.aliases = aliases;
+        warnings.extend(self.extend_aliases(&mut record.aliases, translated(&Aliases::new())));
+        let mut project = self.project(translated(&record.aliases), record)?;
         project.translation.warnings.splice(..0, warnings);
         let mut all_profiles = sources.clone();
         all_profiles.profiles = vec!["*".to_owned()];
         // This fails in a directory whose name is not valid for a project, which then has no volumes under Docker.
-        if let Ok(Merged { mut model, .. }) = all_profiles.merge(None).or_else(|_| sources.merge(None)) {
-            project.docker_name = model.get("name").map(unescaped).unwrap_or_default();
-            for (key, volume) in entries(&mut model, "volumes") {
-                project.docker_volumes.extend(volume.get("name").map(|name| (key.clone(), unescaped(name))));
-            }
+        if let Ok(Merged { model, .. }) = all_profiles.merge(None).or_else(|_| sources.merge(None)) {
+            project.take_docker_names(model, self.earlier);
         }
+        let built = project.translation.services.iter().filter(|(_, needs)| needs.build.is_some());
+        project.originals =
+            Originals::collect(&sources, &Vec::from_iter(built.map(|(name, _)| name.as_str())));
         project.files = sources.files;
         Ok(project)
+    }
+
+    fn neighbours(&self) -> &[Resident] {
+        self.neighbours.unwrap_or_default()
+    }
+
+    /// Begins the record with what never changes.
+    fn record(&self, name: &str, directory: &Path) -> Record {
+        let further = self.neighbours.map(|_| Path::new(FURTHER_FILES).join(name));
+        Record {
+            name: name.to_owned(),
+            directory: directory.to_owned(),
+            home: self.host.home.clone(),
+            place: self.earlier.map_or(further, |earlier| earlier.record.place.clone()),
+            aliases: self.earlier.map(|earlier| earlier.record.aliases.clone()).unwrap_or_default(),
+            ..Record::default()
+        }
+    }
+
+    /// Lets the mounts that share a directory here do so in the guest, also with other projects. Returns warnings.
+    fn extend_aliases(&self, aliases: &mut Aliases, without_aliases: Translation) -> Vec<String> {
+        let mut mounts = neighbours::mounts(self.neighbours());
+        let mut installed = Vec::from_iter(mounts.keys().cloned());
+        installed.extend(self.earlier.iter().flat_map(|earlier| earlier.record.mounts.keys()).cloned());
+        mounts.extend(without_aliases.mounts);
+        let is_installed =
+            |place: &Path| installed.iter().any(|old| place.starts_with(old) || old.starts_with(place));
+        aliases::extend(aliases, &mounts, is_installed, real_path)
     }
 
     /// Makes a project of one container. It shares the guest's network, so that any later forward reaches it.
@@ -282,10 +305,18 @@ impl Reader<'_> {
         });
         let sources = Sources::new(self.host, self.appliance).with_only_service(SINGLE_NAME, &service)?;
         let model = sources.merge(Some(self.name))?.model;
-        let mut project = self.project(
-            translate(model, &sources.directory, &Value::Null, self.network, &Aliases::new()),
-            Path::new("/"),
-        )?;
+        let record = self.record(self.name, Path::new("/"));
+        let surroundings = Surroundings {
+            directory: &sources.directory,
+            files: record.files(),
+            variables: &Value::Null,
+            network: self.network,
+            aliases: &Aliases::new(),
+            lent: &Lent::default(),
+        };
+        let mut project = self.project(translate(model, surroundings), record)?;
+        project.originals =
+            Originals::of_text(&format!("{:#}\n", json!({ "services": { SINGLE_NAME: service } })));
         // The warnings are about keys that the user has not written.
         project.translation.warnings.clear();
         project.translation.curable.clear();
@@ -293,92 +324,55 @@ impl Reader<'_> {
         Ok(project)
     }
 
-    fn project(&self, translation: Translation, directory: &Path) -> Result<Project, Failure> {
+    fn project(&self, mut translation: Translation, mut record: Record) -> Result<Project, Failure> {
+        translation.obstacles.extend(neighbours::port_conflicts(&translation.ports, self.neighbours()));
+        for (protocol, is_udp) in [("TCP", false), ("UDP", true)] {
+            let count = translation.ports.iter().filter(|port| port.is_udp == is_udp).count();
+            if count > FORWARDS_MAX && self.network == Network::Gateway {
+                translation.obstacles.push(format!(
+                    "it publishes {count} {protocol} ports, and the nodes forward at most {FORWARDS_MAX}; \
+                     --network lan has no limit"
+                ));
+            }
+        }
         if !translation.obstacles.is_empty() {
             let what = format!("the application cannot run here:\n{}", translation.obstacles.join("\n"));
             return Err(
                 Failure::new(exit::USAGE, what).with_hint("a second --compose file can override these keys")
             );
         }
-        let record = Record {
-            name: self.name.to_owned(),
-            ports: translation.ports.clone(),
-            directory: directory.to_owned(),
-            home: self.host.home.clone(),
-            mounts: translation
-                .mounts
-                .iter()
-                .map(|(path, mount)| (path.clone(), mount.source.clone()))
-                .collect(),
-            has_shares: !translation.shares.is_empty(),
-            ..Record::default()
+        record.ports.clone_from(&translation.ports);
+        record.mounts =
+            translation.mounts.iter().map(|(path, mount)| (path.clone(), mount.source.clone())).collect();
+        record.has_shares = !translation.shares.is_empty();
+        record.services =
+            translation.services.iter().map(|(name, it)| (name.clone(), it.image.clone())).collect();
+        let with_lender = |(place, source): (&PathBuf, &PathBuf)| {
+            let lender = neighbours::lender_of(
+                place,
+                source.starts_with(&record.directory),
+                self.neighbours(),
+                self.earlier,
+            )?;
+            Some((place.clone(), lender.to_owned()))
         };
-        Ok(Project {
+        let mut project = Project {
+            borrowed: record.mounts.iter().filter_map(with_lender).collect(),
+            other_mounts: neighbours::mounts(self.neighbours()).into_keys().collect(),
+            earlier_mounts: BTreeMap::new(),
             translation,
             record,
             network: self.network,
             files: Vec::new(),
             occasion: Occasion::Creation,
-            docker_name: String::new(),
+            originals: Originals::default(),
             docker_volumes: BTreeMap::new(),
             imports: BTreeMap::new(),
             packed: BTreeMap::new(),
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn record(directory: &str, source: &str) -> Record {
-        let model = json!({ "services": { "a": { "volumes": [{ "type": "bind", "source": source }] } } });
-        let mounts = translate(
-            model.as_object().unwrap().clone(),
-            directory.as_ref(),
-            &Value::Null,
-            Network::Gateway,
-            &Aliases::new(),
-        )
-        .mounts;
-        let mounts = mounts.into_iter().map(|(path, mount)| (path, mount.source)).collect();
-        Record { directory: directory.into(), mounts, ..Record::default() }
-    }
-
-    #[test]
-    fn a_moved_project_must_not_lose_sight_of_its_data() {
-        for (source, is_safe) in [("./db", true), ("/srv/db", true), ("../db", false), ("/a/app/db", false)] {
-            let old = record("/a/app", source);
-            assert_eq!(old.check_successor(&record("/b/app", source)).is_ok(), is_safe, "{source}");
-            old.check_successor(&record("/a/app", "/elsewhere")).unwrap();
+        };
+        if let Some(earlier) = self.earlier {
+            project.succeed(earlier)?;
         }
-    }
-
-    #[test]
-    fn the_record_is_frozen() {
-        let record = Record {
-            name: "shop".to_owned(),
-            ports: vec![Published { address: [192, 0, 2, 1].into(), port: NonZeroU16::MAX, is_udp: true }],
-            single: Some(Single {
-                environment: BTreeMap::from([("TZ".to_owned(), "UTC".to_owned())]),
-                volumes: BTreeSet::from(["/db".to_owned()]),
-            }),
-            home: "/a".into(),
-            ..record("/a/app", "/srv/db")
-        };
-        let encode = |value: &Value| value.to_string().into_bytes();
-        let decode = |bytes: &[u8]| json!(serde_json::from_slice::<Record>(bytes).unwrap());
-        crate::frozen::assert_values("compose-record", &[json!(record)], encode, decode);
-        let images = BTreeMap::from([("db:1".to_owned(), "sha256:0102".to_owned())]);
-        let with_images = Record { images, ..record };
-        crate::frozen::assert_values("compose-record-7", &[json!(with_images)], encode, decode);
-        let with_shares = Record {
-            aliases: Aliases::from([("/data/files/project/link".into(), "/data/files/project/db".into())]),
-            anonymous: BTreeSet::from([("db".to_owned(), "/var/lib/db".to_owned())]),
-            has_exact_times: true,
-            has_shares: true,
-            ..with_images
-        };
-        crate::frozen::assert_values("compose-record-8", &[json!(with_shares)], encode, decode);
+        Ok(project)
     }
 }

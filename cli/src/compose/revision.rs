@@ -10,9 +10,11 @@ use sustain_node::operations::Failure;
 use super::appliance::{Appliance, SYSTEM_OFFSET};
 use super::files::Packed;
 use super::images::Image;
+use super::originals;
 use super::project::Project;
+use super::resident::{self, Current, Files, Resident, text_of};
 use super::room::Room;
-use super::supply::Supply;
+use super::supply::Images;
 use super::translate::{Needs, entries, unescaped};
 use super::volumes::Import;
 use crate::host::{Host, cannot};
@@ -23,13 +25,17 @@ use crate::upload::tree::Tree;
 use crate::upload::{Format, Parcel};
 
 /// The label whose change makes Compose recreate a container when only its files have changed.
-const INPUTS_LABEL: &str = "sustain.inputs";
+pub(super) const INPUTS_LABEL: &str = "sustain.inputs";
 
 pub(crate) struct Revision {
     pub(crate) id: u64,
-    /// The files of the revision's directory in the guest.
-    description: BTreeMap<String, String>,
-    images: BTreeMap<String, Image>,
+    /// The files of the revision's directory in the guest that belong to no project.
+    description: Files,
+    /// All projects of the guest. There are none in a revision that only replaces the appliance.
+    projects: Vec<Resident>,
+    /// The names of the projects that are started anew.
+    changed: Vec<String>,
+    images: Vec<Image>,
     /// The mounts with the IDs of their uploads, by their paths in the guest.
     pub(super) mounts: BTreeMap<PathBuf, (String, Packed)>,
     /// The data of volumes, by the IDs of their uploads.
@@ -66,7 +72,9 @@ impl Revision {
         Self {
             id: rand::random(),
             description: BTreeMap::new(),
-            images: BTreeMap::new(),
+            projects: Vec::new(),
+            changed: Vec::new(),
+            images: Vec::new(),
             mounts: BTreeMap::new(),
             imports: BTreeMap::new(),
             system_disk: None,
@@ -82,78 +90,100 @@ impl Revision {
         self.system_disk = Some(appliance.disk.clone());
     }
 
-    /// Names the project's mounts, and looks its images up.
+    /// Creates a revision with the projects of the current one. The guest refuses it once that has been replaced.
+    pub(crate) fn after(current: &Current) -> Self {
+        let mut revision = Self { projects: current.projects.clone(), ..Self::new() };
+        revision.describe("parent", &current.name);
+        revision
+    }
+
+    /// Adds a project, or replaces the one of the same name. The guest may lack these images.
+    pub(crate) fn put(&mut self, project: Resident, images: impl IntoIterator<Item = Image>) {
+        self.images.extend(images);
+        self.changed.push(project.record.name.clone());
+        match self.projects.iter_mut().find(|other| other.record.name == project.record.name) {
+            Some(earlier) => *earlier = project,
+            None => self.projects.push(project),
+        }
+    }
+
+    /// Removes a project, with the parts that these lines name.
+    pub(crate) fn remove(&mut self, name: &str, removals: &[String]) {
+        self.projects.retain(|project| project.record.name != name);
+        self.describe("removals", removals);
+    }
+
+    /// Names a project's mounts, and adds it with its images.
     pub(crate) fn set_project(
         &mut self,
         host: &Host,
         project: &Project,
-        supply: &Supply<'_>,
+        images: Images,
     ) -> Result<(), Failure> {
         let translation = &project.translation;
-        self.images = supply.resolve(project)?;
-        for (place, packed) in &project.packed {
-            let mut packed = packed.clone();
-            self.mounts.insert(place.clone(), (packed.identify(host, place)?, packed));
+        let mut mounts = BTreeMap::new();
+        for place in translation.mounts.keys().filter(|place| !project.borrowed.contains_key(*place)) {
+            let line = if let Some(mut packed) = project.packed.get(place).cloned() {
+                let id = packed.identify(host, place)?;
+                let line = format!("{id}\t{}\t{}", packed.name, place.display());
+                self.mounts.insert(place.clone(), (id, packed));
+                line
+            } else {
+                let absent = format!("-\t.\t{}", place.display());
+                project.earlier_mounts.get(place).cloned().unwrap_or(absent)
+            };
+            mounts.insert(place, line);
         }
         if !project.imports.is_empty() {
-            self.set_imports(host, project);
+            self.set_imports(host, project, &images);
         }
         let mut record = project.record.clone();
-        let verified = self.images.values().filter(|image| !image.is_unverified);
+        let verified = images.values().filter(|image| !image.is_unverified);
         record.images = verified.map(|image| (image.reference.clone(), image.id.clone())).collect();
+        record.origins =
+            images.values().map(|image| (image.reference.clone(), image.origin.clone())).collect();
         let mut model = translation.model.clone();
         let mut ports = Vec::new();
         for (name, service) in entries(&mut model, "services") {
             let Some(needs) = translation.services.get(name) else { continue };
-            service
-                .insert("image".to_owned(), self.images.get(&needs.image).map(Image::name_in_guest).into());
+            service.insert("image".to_owned(), images.get(&needs.image).map(Image::name_in_guest).into());
             if let Value::Object(labels) = service.entry("labels").or_insert(json!({})) {
-                labels.insert(INPUTS_LABEL.to_owned(), self.hash_of_inputs(needs).into());
+                labels.insert(INPUTS_LABEL.to_owned(), hash_of_inputs(needs, &mounts).into());
             }
             ports.extend(needs.tcp_ports.iter().map(|port| format!("{name} {port}")));
         }
-        let mounts = translation.mounts.keys().map(|path| match self.mounts.get(path) {
-            Some((id, Packed { name, .. })) => format!("{id}\t{name}\t{}", path.display()),
-            None => format!("-\t.\t{}", path.display()),
-        });
-        let mounts: Vec<String> = mounts.collect();
-        self.describe("mounts", mounts);
-        self.describe("images", Vec::from_iter(self.images.values().map(|image| image.id.clone())));
-        self.describe("ports", ports);
         let shares = translation.shares.iter().map(|(key, share)| {
             let users = Vec::from_iter(share.users.iter().map(String::as_str)).join(" ");
             format!("{key} {} {} {users}", share.server, share.port)
         });
-        self.describe("shares", shares);
-        self.describe("networks", model.get("networks").map(Value::to_string));
-        self.describe("compose.json", [format!("{:#}", Value::Object(model))]);
-        self.describe("record.json", [to_value(&record)?.to_string()]);
-        self.description.extend(translation.secrets.clone());
+        let mut files = translation.secrets.clone();
+        files.insert("mounts".to_owned(), text_of(mounts.values()));
+        files.insert("ports".to_owned(), text_of(ports));
+        files.insert("shares".to_owned(), text_of(shares));
+        files.insert(originals::FILE.to_owned(), to_value(&project.originals)?.to_string());
+        self.put(Resident { record, model, files, servers: Vec::new() }, images.into_values());
         Ok(())
     }
 
     /// Lists the volumes that start with data, and warns of those that only an image asks for.
-    fn set_imports(&mut self, host: &Host, project: &Project) {
-        let mut lines = Vec::new();
-        let mut directories = Vec::new();
-        let mut users = Vec::new();
+    fn set_imports(&mut self, host: &Host, project: &Project, images: &Images) {
         for (key, name) in &project.translation.volumes {
             let Some(import) = project.imports.get(key) else { continue };
-            let id = super::short_id(blake3::hash(format!("{} {key}", self.id).as_bytes()));
-            lines.push(format!("{id} {} {key} {name}", project.record.name));
+            let id = super::short_id(blake3::hash(format!("{} {name}", self.id).as_bytes()));
+            self.describe("volumes", [format!("{id} {} {key} {name}", project.record.name)]);
             if !import.directory.as_os_str().is_empty() {
-                directories.push(format!("{id} /{}", import.directory.display()));
+                self.describe("directories", [format!("{id} /{}", import.directory.display())]);
             }
             if !import.has_owner {
-                users.extend(self.users_of(project, key).iter().map(|user| format!("{id} {user}")));
+                self.describe(
+                    "users",
+                    users_of(project, images, key).iter().map(|user| format!("{id} {user}")),
+                );
             }
             self.imports.insert(id, import.clone());
         }
-        self.describe("volumes", lines);
-        self.describe("directories", directories);
-        self.describe("users", users);
         for (name, needs) in &project.translation.services {
-            for path in self.images.get(&needs.image).into_iter().flat_map(Image::volumes) {
+            for path in images.get(&needs.image).into_iter().flat_map(Image::volumes) {
                 if !needs.targets.contains(&path.into()) {
                     host.output.message(&format!(
                         "warning: {path} in {name} is an anonymous volume, and starts empty without `--import-volume \
@@ -164,37 +194,16 @@ impl Revision {
         }
     }
 
-    /// Lists the image of each container that mounts a volume, with the path at which it does.
-    fn users_of(&self, project: &Project, key: &str) -> Vec<String> {
-        let mut users = Vec::new();
-        for (name, needs) in &project.translation.services {
-            let Some(image) = self.images.get(&needs.image) else { continue };
-            let mounts =
-                project.translation.model.get("services").and_then(|all| all[name]["volumes"].as_array());
-            for mount in mounts.into_iter().flatten().filter(|mount| mount["source"] == key) {
-                users.push(format!("{} {}", image.name_in_guest(), unescaped(&mount["target"])));
-            }
-        }
-        users.retain(|user| !user.contains(char::is_control));
-        users
-    }
-
-    fn describe(&mut self, file: &str, lines: impl IntoIterator<Item = String>) {
-        self.description.insert(file.to_owned(), lines.into_iter().map(|line| line + "\n").collect());
-    }
-
-    fn hash_of_inputs(&self, needs: &Needs) -> String {
-        let visible =
-            self.mounts.iter().filter(|(path, _)| needs.paths.iter().any(|own| path.starts_with(own)));
-        let ids: Vec<&str> = visible.map(|(_, (id, _))| id.as_str()).collect();
-        super::short_id(blake3::hash(json!([ids, needs.contents]).to_string().as_bytes()))
+    /// Adds lines to a file.
+    fn describe(&mut self, file: &str, lines: impl IntoIterator<Item = impl std::fmt::Display>) {
+        self.description.entry(file.to_owned()).or_default().push_str(&text_of(lines));
     }
 
     /// Fetches the images, and fails if they do not fit beside the data.
     pub(crate) fn fetch_images(&self, host: &Host, room: &mut Room) -> Result<(), Failure> {
         // Images can share layers, so only the largest one is certain to need its whole size.
         let mut bytes = 0;
-        for image in self.images.values() {
+        for image in &self.images {
             let path = image.fetch(host)?;
             bytes = bytes.max(path.metadata().map_err(cannot("read", &path))?.len());
         }
@@ -206,9 +215,13 @@ impl Revision {
 
     pub(super) fn pack_description(&self, host: &Host) -> Result<Part, Failure> {
         let directory = host.path(&self.name());
-        std::fs::create_dir_all(&directory).map_err(cannot("create", &directory))?;
-        for (name, contents) in &self.description {
-            host.write(&format!("{}/{name}", self.name()), contents)?;
+        for (name, contents) in
+            resident::describe(&self.projects, &self.changed).iter().chain(&self.description)
+        {
+            let path = directory.join(name);
+            let parent = path.parent().unwrap_or(&directory);
+            std::fs::create_dir_all(parent).map_err(cannot("create", parent))?;
+            std::fs::write(&path, contents).map_err(cannot("write", &path))?;
         }
         let parcel = Parcel::pack(host, Tree::of(&directory)?, Format::WithoutAttributes, false, None)?;
         Ok(Part { label: "the settings".to_owned(), content: Content::Stream(parcel.stream) })
@@ -218,7 +231,7 @@ impl Revision {
     pub(super) fn part(&self, host: &Host, kind: &str, id: &str) -> Result<Part, Failure> {
         match kind {
             "image" => {
-                if let Some(image) = self.images.values().find(|image| image.id == id) {
+                if let Some(image) = self.images.iter().find(|image| image.id == id) {
                     return Ok(Part::file(&image.reference, image.fetch(host)?, 0));
                 }
             }
@@ -247,4 +260,26 @@ impl Revision {
         )
         .with_hint("add --compose or --image"))
     }
+}
+
+/// Lists the image of each container that mounts a volume, with the path at which it does.
+fn users_of(project: &Project, images: &Images, key: &str) -> Vec<String> {
+    let mut users = Vec::new();
+    for (name, needs) in &project.translation.services {
+        let Some(image) = images.get(&needs.image) else { continue };
+        let mounts =
+            project.translation.model.get("services").and_then(|all| all[name]["volumes"].as_array());
+        for mount in mounts.into_iter().flatten().filter(|mount| mount["source"] == key) {
+            users.push(format!("{} {}", image.name_in_guest(), unescaped(&mount["target"])));
+        }
+    }
+    users.retain(|user| !user.contains(char::is_control));
+    users
+}
+
+/// `mounts` has the line of each mount, which begins with the ID of its upload.
+fn hash_of_inputs(needs: &Needs, mounts: &BTreeMap<&PathBuf, String>) -> String {
+    let visible = mounts.iter().filter(|(path, _)| needs.paths.iter().any(|own| path.starts_with(own)));
+    let ids = visible.filter_map(|(_, line)| line.split('\t').next()).filter(|id| *id != "-");
+    super::short_id(blake3::hash(json!([Vec::from_iter(ids), needs.contents]).to_string().as_bytes()))
 }

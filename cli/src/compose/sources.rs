@@ -13,7 +13,8 @@ use super::translate::{Object, cleaned, unescaped};
 use crate::host::{Host, QUERY_TIMEOUT, cannot};
 
 /// The default names of a project's file and of its override file, in Compose's order of preference.
-const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+pub(super) const NAMES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDE_NAMES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
@@ -31,7 +32,7 @@ pub(super) struct Sources<'a> {
     /// The directory in which Compose runs, unless that is the current one.
     working_directory: Option<PathBuf>,
     pub(super) files: Vec<PathBuf>,
-    env_files: Vec<PathBuf>,
+    pub(super) env_files: Vec<PathBuf>,
     pub(super) profiles: Vec<String>,
 }
 
@@ -112,6 +113,11 @@ impl<'a> Sources<'a> {
             |names: [&str; 4]| names.map(|it| self.directory.join(it)).into_iter().find(|it| it.exists());
         let Some(main) = first_of(NAMES) else { return Ok(Vec::new()) };
         Ok([main].into_iter().chain(first_of(OVERRIDE_NAMES)).collect())
+    }
+
+    /// Whether `docker compose up` reads just the selected files in their directory.
+    pub(super) fn has_default_files(&self) -> bool {
+        self.default_files().is_ok_and(|files| files == self.files)
     }
 
     /// Lists the files that `docker compose up` would read beside the selected ones.

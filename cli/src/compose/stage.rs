@@ -18,7 +18,8 @@ use sustain_proto::wire::PowerState;
 use super::appliance::Features;
 use super::lines::Lines;
 use super::ports::{FORWARDS_FILE, SavedForwards};
-use super::project::Record;
+use super::record::Record;
+use super::resident::{self, Current};
 use super::revision::{Content, Part, Revision};
 use super::room::Room;
 use crate::host::{Host, cannot};
@@ -39,7 +40,7 @@ const PRIMARY_POLL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The most that is kept of a step's output, and of the end of its messages.
-const OUTPUT_BYTES_MAX: usize = 1 << 20;
+const OUTPUT_BYTES_MAX: usize = 64 << 20;
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 /// The time between two lines about the progress of an upload, where no bar shows it.
@@ -139,9 +140,11 @@ impl Stager {
             .map(|it| Room::parse(&it))
     }
 
-    /// The list of the mounts that the current revision has, with the IDs of their uploads.
-    pub(crate) fn installed_mounts(&self) -> Result<String, Failure> {
-        self.ask(&["sh", "-c", "cat /data/current/mounts || :"], STEP_TIMEOUT, &mut |_| Ok(()))
+    /// Reads the projects of the current revision.
+    pub(crate) fn current(&self) -> Result<Current, Failure> {
+        Current::parse(
+            &self.insist(|| self.ask(&["sh", "-c", resident::LIST], STEP_TIMEOUT, &mut |_| Ok(())))?,
+        )
     }
 
     /// Whether the guest's tar can unpack holes and attributes.
@@ -211,9 +214,11 @@ impl Stager {
         }
     }
 
-    /// Records that the forwards match the revision. Returns warnings about the files that it has not replaced.
+    /// Records that the forwards match the revision. Returns the guest's warnings, and those about the files that it
+    /// has not replaced.
     pub(crate) fn finish(&self, revision: &Revision) -> Result<Vec<String>, Failure> {
-        let kept = self.ask(&[STAGE, "finish", &revision.name()], STEP_TIMEOUT, &mut |_| Ok(()))?;
+        let Answer { data: kept, warnings } =
+            self.run(&[STAGE, "finish", &revision.name()], STEP_TIMEOUT, &mut |_| Ok(()))?;
         let warning = |path: &str| {
             let (root, (_, mount)) =
                 revision.mounts.iter().rfind(|(root, _)| Path::new(path).starts_with(root))?;
@@ -234,7 +239,7 @@ impl Stager {
                 ),
             })
         };
-        Ok(kept.lines().filter_map(warning).collect())
+        Ok(kept.lines().filter_map(warning).chain(warnings).collect())
     }
 
     /// Stores the forwards in the guest, so that the pin of an update has them.
@@ -248,10 +253,14 @@ impl Stager {
     }
 
     fn ask(&self, command: &[&str], timeout: Duration, watch: Sink<'_>) -> Result<String, Failure> {
+        self.run(command, timeout, watch).map(|answer| answer.data)
+    }
+
+    fn run(&self, command: &[&str], timeout: Duration, watch: Sink<'_>) -> Result<Answer, Failure> {
         let command = command.iter().map(|word| (*word).to_owned()).collect();
         let timeout_ms = u64::try_from(timeout.as_millis()).ok();
         let start = |session| AccessRequest::Start { session, command, environment: Vec::new(), timeout_ms };
-        self.collect(start, Box::new(io::empty()), watch).map(|answer| answer.data)
+        self.collect(start, Box::new(io::empty()), watch)
     }
 
     fn upload(&self, kind: &str, id: &str, part: &Part) -> Result<String, Failure> {

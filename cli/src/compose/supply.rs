@@ -1,7 +1,7 @@
 //! Decides where each image comes from: an archive, a build, the guest, this machine or a registry.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use sustain_node::exit;
@@ -46,15 +46,42 @@ fn places(needs: &Needs, occasion: Occasion) -> &'static [Place] {
     }
 }
 
+/// Images by their names in the file.
+pub(crate) type Images = BTreeMap<String, Image>;
+
 pub(crate) struct Supply<'a> {
     host: &'a Host,
     archives: &'a [PathBuf],
+    /// The names of the images of all projects, and those of them that the archives have.
+    references: Vec<&'a str>,
+    archived: OnceCell<Result<Images, Failure>>,
     builder: OnceCell<Result<Builder, Failure>>,
 }
 
 impl<'a> Supply<'a> {
-    pub(crate) fn new(host: &'a Host, archives: &'a [PathBuf], builder: Option<Builder>) -> Self {
-        Self { host, archives, builder: builder.map_or_else(OnceCell::new, |it| OnceCell::from(Ok(it))) }
+    pub(crate) fn new(
+        host: &'a Host,
+        projects: &'a [Project],
+        archives: &'a [PathBuf],
+        builder: Option<Builder>,
+    ) -> Self {
+        let services = projects.iter().flat_map(|project| project.translation.services.values());
+        let references =
+            BTreeSet::from_iter(services.map(|needs| needs.image.as_str())).into_iter().collect();
+        let builder = builder.map_or_else(OnceCell::new, |it| OnceCell::from(Ok(it)));
+        Self { host, archives, references, archived: OnceCell::new(), builder }
+    }
+
+    fn read_archives(&self) -> Result<Images, Failure> {
+        let mut images = Images::new();
+        for (number, archive) in self.archives.iter().enumerate() {
+            for image in
+                image_archive::search(self.host, archive, &format!("archive-{number}"), &self.references)?
+            {
+                images.entry(image.reference.clone()).or_insert(image);
+            }
+        }
+        Ok(images)
     }
 
     fn builder(&self) -> Result<Builder, Failure> {
@@ -62,22 +89,13 @@ impl<'a> Supply<'a> {
     }
 
     /// Returns the project's images that the archives have, and a service for each other image.
-    fn search_archives<'p>(
-        &self,
-        project: &'p Project,
-    ) -> Result<(BTreeMap<String, Image>, Vec<&'p Needs>), Failure> {
+    fn search_archives<'p>(&self, project: &'p Project) -> Result<(Images, Vec<&'p Needs>), Failure> {
         let mut pending: Vec<&Needs> = project.translation.services.values().collect();
         // Of the services that share an image, one that can build it decides.
         pending.sort_by_key(|needs| (&needs.image, needs.build.is_none(), needs.pull_policy));
         pending.dedup_by_key(|needs| needs.image.clone());
-        let references: Vec<&str> = pending.iter().map(|needs| needs.image.as_str()).collect();
-        let mut images = BTreeMap::new();
-        for (number, archive) in self.archives.iter().enumerate() {
-            for image in image_archive::search(self.host, archive, &format!("archive-{number}"), &references)?
-            {
-                images.entry(image.reference.clone()).or_insert(image);
-            }
-        }
+        let mut images = self.archived.get_or_init(|| self.read_archives()).clone()?;
+        images.retain(|reference, _| pending.iter().any(|needs| needs.image == *reference));
         pending.retain(|needs| !images.contains_key(&needs.image));
         Ok((images, pending))
     }
@@ -87,6 +105,9 @@ impl<'a> Supply<'a> {
         let (images, pending) = self.search_archives(project)?;
         images.values().try_for_each(Image::check_platform)?;
         'images: for needs in pending {
+            if lacks_its_build(needs, project) {
+                continue;
+            }
             for place in places(needs, project.occasion) {
                 let may_have = match place {
                     Place::Guest => project.record.images.contains_key(&needs.image),
@@ -119,8 +140,25 @@ impl<'a> Supply<'a> {
         self.builder().map(|_| true)
     }
 
+    /// Finds the images that need no build and no copy, for the plan of a dry run. It warns of those that it cannot.
+    pub(crate) fn preview(&self, project: &Project) -> Result<Images, Failure> {
+        let (mut images, pending) = self.search_archives(project)?;
+        for needs in pending {
+            let found = match places(needs, project.occasion) {
+                [Place::Guest, ..] => in_guest(&needs.image, project),
+                [Place::Registry, ..] => Image::in_registry(self.host, &needs.image)
+                    .inspect_err(|failure| self.host.output.message(&format!("warning: {}", failure.error)))
+                    .ok(),
+                _ => None,
+            };
+            self.host.check_interrupt()?;
+            images.extend(found.map(|image| (needs.image.clone(), image)));
+        }
+        Ok(images)
+    }
+
     /// Finds or builds each image of the project.
-    pub(super) fn resolve(&self, project: &Project) -> Result<BTreeMap<String, Image>, Failure> {
+    pub(crate) fn resolve(&self, project: &Project) -> Result<Images, Failure> {
         let (mut images, mut pending) = self.search_archives(project)?;
         while !pending.is_empty() {
             let next = pending.iter().position(|needs| !builds_on_any(needs, &pending)).unwrap_or(0);
@@ -140,27 +178,37 @@ impl<'a> Supply<'a> {
     fn find(&self, needs: &Needs, project: &Project) -> Result<Image, Failure> {
         let reference = &needs.image;
         let mut failure = unknown(reference);
+        let is_followed = places(needs, Occasion::Update).first() == Some(&Place::Registry);
         for place in places(needs, project.occasion) {
             match place {
                 Place::Guest => {
-                    if let Some(id) = project.record.images.get(reference) {
-                        return Ok(Image::in_guest(reference, id));
+                    if let Some(image) = in_guest(reference, project) {
+                        return Ok(image);
                     }
                 }
                 Place::Local => {
                     let name = local_name(needs, project);
                     if let Some(builder) = self.builder().ok().filter(|it| it.has(self.host, &name)) {
                         self.host.say(&format!("taking {name} from {}", builder.program()));
-                        return self.take(builder, reference, &name);
+                        let mut image = self.take(builder, reference, &name)?;
+                        image.origin.is_followed = is_followed && needs.build.is_none();
+                        return Ok(image);
                     }
                 }
                 Place::Registry => match Image::in_registry(self.host, reference) {
-                    Ok(image) => return Ok(image),
+                    Ok(mut image) => {
+                        image.origin.is_followed = is_followed;
+                        return Ok(image);
+                    }
                     Err(error) if needs.build.is_some() => {
                         self.host.output.message(&format!("warning: {}; it is built instead", error.error));
                     }
                     Err(error) => failure = error,
                 },
+                Place::Build if lacks_its_build(needs, project) => {
+                    failure =
+                        Failure::new(exit::FAILURE, format!("the files that build {reference} are missing"));
+                }
                 Place::Build => {
                     if let Some(build) = &needs.build {
                         let builder = self.builder()?;
@@ -171,6 +219,15 @@ impl<'a> Supply<'a> {
             }
             self.host.check_interrupt()?;
         }
+        // A checkout has neither the archive nor the files from which an image has come.
+        if project.record.origins.get(reference).is_some_and(|origin| !origin.is_followed)
+            && let Some(image) = in_guest(reference, project)
+        {
+            self.host
+                .output
+                .message(&format!("warning: the guest keeps its image, because {}", failure.error));
+            return Ok(image);
+        }
         Err(failure.with_hint(USE_AN_ARCHIVE))
     }
 
@@ -179,6 +236,22 @@ impl<'a> Supply<'a> {
         builder.save(self.host, local_name, &file)?;
         Image::inspect(self.host, reference, format!("docker-archive:{file}"))
     }
+}
+
+fn in_guest(reference: &str, project: &Project) -> Option<Image> {
+    let origin = project.record.origins.get(reference).cloned().unwrap_or_default();
+    Some(Image::in_guest(reference, project.record.images.get(reference)?, origin))
+}
+
+/// Whether the guest has an image that was built, and this machine lacks the files for that.
+fn lacks_its_build(needs: &Needs, project: &Project) -> bool {
+    let Some(Build { context, dockerfile, .. }) = &needs.build else { return false };
+    let path = match dockerfile {
+        Dockerfile::Path(path) => path,
+        Dockerfile::Inline(_) => Path::new(context),
+    };
+    let was_built = project.record.origins.get(&needs.image).is_some_and(|origin| !origin.is_followed);
+    was_built && path.is_absolute() && !path.exists()
 }
 
 fn unknown(reference: &str) -> Failure {
@@ -192,7 +265,7 @@ fn unknown(reference: &str) -> Failure {
 fn local_name(needs: &Needs, project: &Project) -> String {
     match needs.image.strip_prefix(&format!("{}-", project.record.name)) {
         Some(service) if needs.pull_policy == PullPolicy::Build => {
-            format!("{}-{service}", project.docker_name)
+            format!("{}-{service}", project.record.docker_name)
         }
         _ => needs.image.clone(),
     }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::print_stdout, reason = "the test prints a report")]
 
+mod barrier;
 mod bed;
 mod disk_mode;
 mod faults;
@@ -10,6 +11,7 @@ mod large_disk;
 mod moving;
 mod projects;
 mod shares;
+mod stacks;
 mod upload_rate;
 mod writer;
 

@@ -6,7 +6,6 @@
 pub(super) mod history;
 mod link;
 mod screen;
-mod terminal;
 
 use std::io::{self, IsTerminal, Read};
 use std::sync::{Arc, mpsc};
@@ -23,11 +22,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::link::Link;
 use self::screen::Screen;
-use self::terminal::RawMode;
 use crate::client::runtime;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::target::Selection;
+use crate::terminal::RawMode;
 
 /// Ctrl-], as in telnet and virsh.
 const DETACH_KEY: u8 = 0x1d;

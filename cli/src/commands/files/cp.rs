@@ -57,7 +57,7 @@ pub(crate) struct CpArgs {
     #[arg(long)]
     keep_owners: bool,
 
-    /// Copy into the container of this service of the Compose file
+    /// Copy into the container of this service of the Compose file, or of PROJECT/NAME
     #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     container: Option<String>,
 }
@@ -94,6 +94,11 @@ pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Resu
     let Some(path) = &first.path else {
         return copy_in(args, more, destination, selection, output);
     };
+    let is_in_service = parse_location(destination.into()).is_ok_and(|it| it.path.is_some());
+    if is_in_service && !destination.parent().is_some_and(Path::is_dir) {
+        return Err(Failure::new(exit::USAGE, "`cp` does not copy from a snapshot into a service")
+            .with_hint("copy the files to this machine, and from there into the service"));
+    }
     if args.container.is_some() {
         return Err(Failure::new(exit::USAGE, "--container applies only to a copy into a service")
             .with_hint(

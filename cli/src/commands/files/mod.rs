@@ -1,5 +1,6 @@
-//! `snapctl ls` and `snapctl cp`, which read a guest's files from a snapshot.
+//! `snapctl ls`, `cp` and `service checkout`, which read a guest's files from a snapshot.
 
+pub(crate) mod checkout;
 pub(crate) mod cp;
 pub(crate) mod ls;
 pub(super) mod opened;

@@ -197,7 +197,14 @@ check_target() {
 
 root=
 if [ -n "$container" ]; then
-    id=$(docker ps --all --quiet --filter "label=com.docker.compose.service=$container" \
+    project=
+    if [ -e /data/current/order ]; then
+        # shellcheck source=/dev/null
+        container=$(. /usr/lib/sustain/common.sh && qualify /data/current "$container")
+    fi
+    case $container in */*) project="=${container%/*}" ;; esac
+    id=$(docker ps --all --quiet --filter "label=com.docker.compose.service=${container#*/}" \
+        --filter "label=com.docker.compose.project$project" \
         --filter label=com.docker.compose.oneoff=False --filter label=com.docker.compose.container-number=1)
     [ -n "$id" ] || fail "the application has no container $container"
 fi

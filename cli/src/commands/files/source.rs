@@ -23,7 +23,7 @@ use crate::output::Output;
 use crate::snapshot_name;
 use crate::target::Selection;
 
-const SMALL_FILE_BYTES_MAX: usize = 4 << 20;
+pub(super) const SMALL_FILE_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Args)]
 pub(super) struct SourceArgs {
@@ -77,6 +77,16 @@ pub(super) fn parse_location(text: OsString) -> Result<Location, &'static str> {
 }
 
 impl SourceArgs {
+    /// Names a partition of a snapshot's disk.
+    pub(super) fn of_partition(snapshot: &str, partition: &str) -> Result<Self, Failure> {
+        Ok(Self {
+            location: Location { snapshot: snapshot.to_owned(), path: None, text: OsString::new() },
+            partition: Some(partition.to_owned()),
+            region: REGION_DISK.parse().map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?,
+            archive: ArchiveSource::default(),
+        })
+    }
+
     /// Whether an option was given that applies only to a snapshot.
     pub(super) fn has_options(&self) -> bool {
         self.partition.is_some() || self.region.as_str() != REGION_DISK || self.archive.is_given()
@@ -133,25 +143,27 @@ pub(crate) fn read_small_file(
     selection: &Selection,
     output: &Output,
 ) -> Result<Option<Vec<u8>>, Failure> {
-    let source = SourceArgs {
-        location: Location { snapshot: snapshot.to_owned(), path: None, text: OsString::new() },
-        partition: Some(partition.to_owned()),
-        region: REGION_DISK.parse().map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?,
-        archive: ArchiveSource::default(),
-    };
-    source.read(selection, output, |file_system, _| {
-        let mut bytes = vec![0; SMALL_FILE_BYTES_MAX];
-        let mut room = bytes.as_mut_slice();
-        match stream(file_system, path, &mut room) {
-            Ok(()) => {
-                let length = SMALL_FILE_BYTES_MAX - room.len();
-                bytes.truncate(length);
-                Ok(Some(bytes))
-            }
-            Err(error) if report::exit_code(&error) == exit::NOT_FOUND => Ok(None),
-            Err(error) => Err(Failure::new(report::exit_code(&error), error_chain(&error))),
+    let source = SourceArgs::of_partition(snapshot, partition)?;
+    source.read(selection, output, |file_system, _| read_file(file_system, path, SMALL_FILE_BYTES_MAX))
+}
+
+/// Reads a file, or fails if it is longer than this. Returns none if there is no such file.
+pub(super) fn read_file(
+    file_system: &FileSystem<'_>,
+    path: &Path,
+    bytes_max: usize,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let mut bytes = vec![0; bytes_max];
+    let mut room = bytes.as_mut_slice();
+    match stream(file_system, path, &mut room) {
+        Ok(()) => {
+            let length = bytes_max - room.len();
+            bytes.truncate(length);
+            Ok(Some(bytes))
         }
-    })
+        Err(error) if report::exit_code(&error) == exit::NOT_FOUND => Ok(None),
+        Err(error) => Err(Failure::new(report::exit_code(&error), error_chain(&error))),
+    }
 }
 
 fn no_region(reader: &SnapshotReader, region: &RegionName) -> Failure {

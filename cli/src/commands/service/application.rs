@@ -1,34 +1,27 @@
-//! The options that name a Compose application, and the steps that they add to `service create`.
+//! The options that name the projects of a Compose application, and how those are read and presented.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use sustain_node::admin::ServiceCall;
-use sustain_node::admin::services::{Changed, DeleteCall, SetCall};
-use sustain_node::config::{self, Bytes, ProbeConfig, ServiceSpec};
+use sustain_node::config::{self, ServiceSpec};
+use sustain_node::exit;
 use sustain_node::operations::Failure;
-use sustain_node::{appliance_probe, exit, routes};
-use sustain_proto::human::escaped;
 
 use crate::commands::exec::variable;
 use crate::compose::appliance::Appliance;
 use crate::compose::builder::Builder;
 use crate::compose::plan::Plan;
-use crate::compose::ports::{Network, adapt_forwards};
-use crate::compose::project::{Project, Reader, Record};
+use crate::compose::ports::Network;
+use crate::compose::project::{self, Project, Reader};
+use crate::compose::resident::{Current, Resident};
 use crate::compose::revision::Revision;
 use crate::compose::room::Room;
 use crate::compose::stage::Stager;
-use crate::compose::supply::Supply;
+use crate::compose::supply::{Images, Supply};
 use crate::compose::volumes::{self, Wishes};
-use crate::compose::{files, hosts};
+use crate::compose::{changes, hosts, stacks};
 use crate::host::Host;
-use crate::output::Output;
-use crate::session::Guest;
-
-/// The default size of the disk. Unwritten space costs nothing.
-const DISK_BYTES: u64 = 16 << 30;
 
 /// The part of the disk that the appliance's two slots take.
 pub(super) const SYSTEM_BYTES: u64 = 1_537 << 20;
@@ -36,17 +29,19 @@ pub(super) const SYSTEM_BYTES: u64 = 1_537 << 20;
 /// How long a new client waits for the service. The usual time suits a failover, but a boot takes longer.
 pub(super) const APPLICATION_HOLD: config::Duration = config::Duration::from_millis(120_000);
 
-const DISK_BYTES_MIN: u64 = 2 << 30;
-const MEMORY_BYTES_MIN: u64 = 384 << 20;
-
 #[derive(Debug, Clone, Args)]
-#[command(group(ArgGroup::new("application").args(["compose", "image"])))]
+#[command(group(ArgGroup::new("application").args(["compose", "stacks", "image"])))]
+#[command(group(ArgGroup::new("projects").args(["compose", "stacks"])))]
 pub(super) struct ApplicationArgs {
     /// Directory or Compose file of the application; later files override it (can be repeated)
     ///
     /// A directory is read as `docker compose up` reads it, with its override file or its `COMPOSE_FILE`.
     #[arg(long, value_name = "PATH")]
     compose: Vec<PathBuf>,
+
+    /// Directory with a subdirectory for each of several projects, which share the guest
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["env_files", "profiles", "env", "volumes"])]
+    stacks: Option<PathBuf>,
 
     /// Read the project's variables from this file instead of its .env (can be repeated)
     #[arg(long = "env-file", value_name = "FILE", requires = "compose", conflicts_with = "image")]
@@ -73,33 +68,39 @@ pub(super) struct ApplicationArgs {
     archives: Vec<PathBuf>,
 
     /// Program that builds images and holds local ones [default: the first that works]
-    #[arg(long, value_enum, requires = "compose", conflicts_with = "image")]
+    #[arg(long, value_enum, requires = "projects", conflicts_with = "image")]
     builder: Option<Builder>,
 
     /// Show the plan for the application, and change nothing
-    #[arg(long, requires = "application")]
+    #[arg(long)]
     pub(super) dry_run: bool,
+
+    /// In disk mode, sync the application's files before each answer; updates keep it [at creation: true]
+    ///
+    /// Only an application whose programs all sync for themselves, as PostgreSQL does, loses nothing without that.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) reply_barrier: Option<bool>,
 
     /// Give up if the containers are not healthy this long after their images are loaded
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = health_timeout)]
     pub(super) health_timeout: Duration,
 }
 
-/// The options that give a new application its data.
+/// The options that give a new project its data.
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
     /// Copy all volumes from the same project in this machine's Docker, which must be stopped
-    #[arg(long = "import-volumes", requires = "compose", conflicts_with = "image")]
+    #[arg(long = "import-volumes", requires = "projects", conflicts_with = "image")]
     all_volumes: bool,
 
     /// Copy one volume from this machine's Docker, or from SOURCE (can be repeated)
     ///
     /// NAME is the volume's key in the Compose file, or SERVICE:/PATH for an anonymous volume. SOURCE is a directory, a
-    /// tar file, or docker:VOLUME.
+    /// tar file, or docker:VOLUME. With --stacks, NAME begins with PROJECT/.
     #[arg(
         long = "import-volume",
         value_name = "NAME[=SOURCE]",
-        requires = "compose",
+        requires = "projects",
         conflicts_with = "image"
     )]
     requests: Vec<volumes::Request>,
@@ -108,7 +109,7 @@ pub(super) struct ImportArgs {
     #[arg(
         long = "import-directory",
         value_name = "NAME=DIR",
-        requires = "compose",
+        requires = "projects",
         conflicts_with = "image"
     )]
     selections: Vec<volumes::Selection>,
@@ -129,221 +130,254 @@ fn health_timeout(text: &str) -> Result<Duration, String> {
     if timeout.is_zero() { Err("expected more than 0".to_owned()) } else { Ok(timeout) }
 }
 
+/// The place that the named projects get in the guest.
+#[derive(Clone, Copy)]
+pub(super) enum Placement<'a> {
+    /// They are the guest's first.
+    First,
+    Replacing(&'a Resident),
+    /// They join the others, with this name in place of that under Docker.
+    Beside(Option<&'a str>),
+}
+
+impl ImportArgs {
+    /// Gives the projects' volumes their data.
+    pub(super) fn import(
+        &self,
+        args: &ApplicationArgs,
+        host: &Host,
+        projects: &mut [Project],
+        room: &mut Room,
+    ) -> Result<(), Failure> {
+        let mut wishes = Wishes {
+            all: self.all_volumes,
+            requests: self.requests.clone(),
+            selections: self.selections.clone(),
+        };
+        if args.stacks.is_none() {
+            return projects.iter_mut().try_for_each(|project| volumes::import(host, project, &wishes, room));
+        }
+        for project in projects {
+            let name = project.record.name.clone();
+            volumes::import(host, project, &wishes.take_for(&name), room).map_err(in_project(&name))?;
+        }
+        wishes.check_all_taken()
+    }
+}
+
+/// Returns a function that adds a project to a failure.
+fn in_project(name: &str) -> impl Fn(Failure) -> Failure {
+    move |failure| Failure { error: format!("{name}: {}", failure.error), ..failure }
+}
+
+/// Lists what differs from the earlier version of a project, and warns of the containers that nothing checks.
+fn compare(project: &Project, current: &Current, images: &Images) -> (Option<Vec<String>>, Vec<String>) {
+    let earlier = current.project(&project.record.name).ok();
+    (earlier.map(|earlier| changes::between(earlier, project, images)), changes::unchecked(project, images))
+}
+
 impl ApplicationArgs {
     pub(super) fn is_given(&self) -> bool {
-        !self.compose.is_empty() || self.image.is_some()
+        !self.compose.is_empty() || self.stacks.is_some() || self.image.is_some()
     }
 
-    pub(super) fn supply<'a>(&'a self, host: &'a Host) -> Supply<'a> {
-        Supply::new(host, &self.archives, self.builder)
+    fn supply<'a>(&'a self, host: &'a Host, projects: &'a [Project]) -> Supply<'a> {
+        Supply::new(host, projects, &self.archives, self.builder)
     }
 
-    /// Checks the project against the nodes, prints the plan, and then fails if that or `verdict` is a refusal.
+    /// Checks the projects against the nodes, prints the plans, and then fails if that or `verdict` is a refusal.
     pub(super) fn present(
         &self,
         stager: &Stager,
-        project: &mut Project,
+        projects: &mut [Project],
+        current: &Current,
         spec: &ServiceSpec,
         mut verdict: Result<(), Failure>,
     ) -> Result<(), Failure> {
         let host = &stager.host;
-        verdict = verdict.and_then(|()| hosts::check(&stager.guest.client, host, project, spec));
+        verdict = verdict.and_then(|()| hosts::check(&stager.guest.client, host, projects, spec));
+        let supply = self.supply(host, projects);
         if self.dry_run {
-            verdict = verdict.and_then(|()| self.supply(host).check(project));
+            verdict = verdict.and_then(|()| projects.iter().try_for_each(|project| supply.check(project)));
         }
-        let plan = Plan::new(project, spec);
+        let mut plans = Vec::new();
+        for project in &*projects {
+            let name = &project.record.name;
+            let mut others = current.beside(name);
+            others.extend(projects.iter().filter(|other| other.record.name != *name).map(Resident::draft));
+            let mut plan = Plan::new(project, &others, spec);
+            if self.dry_run && verdict.is_ok() {
+                let is_new = current.project(name).is_err();
+                let images = if is_new { Images::new() } else { supply.preview(project)? };
+                let (changes, unchecked) = compare(project, current, &images);
+                plan.changes = changes;
+                plan.warnings.extend(unchecked);
+            }
+            plans.push(plan);
+        }
         if self.dry_run && verdict.is_ok() {
-            return plan.report(host);
+            return Plan::report(&plans, host);
         }
-        plan.announce(host);
+        plans.iter().for_each(|plan| plan.announce(host));
         verdict
     }
 
-    /// Reads the project. `earlier` describes the one that it replaces.
+    /// Finds the projects' images, and puts the projects into the revision. Returns what differs from `current`.
+    pub(super) fn resolve(
+        &self,
+        host: &Host,
+        projects: &[Project],
+        current: &Current,
+        revision: &mut Revision,
+    ) -> Result<Vec<String>, Failure> {
+        let supply = self.supply(host, projects);
+        let mut all = Vec::new();
+        for project in projects {
+            let images = supply.resolve(project)?;
+            let (changes, unchecked) = compare(project, current, &images);
+            all.extend(
+                changes.unwrap_or_else(|| vec![format!("the project {} is added", project.record.name)]),
+            );
+            for warning in unchecked {
+                host.output.message(&format!("warning: {warning}"));
+            }
+            revision.set_project(host, project, images)?;
+        }
+        Ok(all)
+    }
+
+    /// Returns the project of a guest that the named one replaces.
+    pub(super) fn predecessor<'a>(
+        &self,
+        host: &Host,
+        appliance: &Appliance,
+        current: &'a Current,
+    ) -> Result<&'a Resident, Failure> {
+        let mut candidates = Vec::from_iter(&current.projects);
+        if self.image.is_some() && candidates.len() > 1 {
+            candidates.retain(|project| project.record.single.is_some());
+        } else if candidates.len() > 1 {
+            let name = project::docker_name(host, appliance, &self.compose, &self.env_files)?;
+            candidates.retain(|project| project.record.name == name || project.record.docker_name == name);
+        }
+        match candidates[..] {
+            [only] => Ok(only),
+            _ => Err(Failure::new(exit::USAGE, "cannot tell which project these files replace")
+                .with_hint(format!("--project names one of {}, and --add adds another", current.names()))),
+        }
+    }
+
+    /// Reads the projects, in the order in which they can start.
     pub(super) fn read(
         &self,
         stager: &Stager,
         appliance: &Appliance,
-        earlier: Option<&Record>,
+        current: &Current,
+        placement: Placement<'_>,
         network: Network,
-    ) -> Result<Project, Failure> {
+    ) -> Result<Vec<Project>, Failure> {
         let service = &stager.guest.service;
         let own_name = service.as_str().to_ascii_lowercase().replace('.', "-");
-        let name = earlier.map_or(&own_name, |record| &record.name);
-        let reader = Reader { host: &stager.host, appliance, name, network, earlier };
-        if earlier.is_some_and(|record| record.single.is_some() != self.image.is_some()) {
-            let option = if self.image.is_some() { "--compose" } else { "--image" };
-            let what =
-                format!("{service} was created with {option}, and needs that option to keep its volumes");
-            return Err(Failure::new(exit::USAGE, what));
+        let reader = Reader {
+            host: &stager.host,
+            appliance,
+            name: &own_name,
+            network,
+            earlier: None,
+            neighbours: None,
+        };
+        let mut projects = match (&self.stacks, placement) {
+            (Some(directory), _) => self.read_stacks(reader, directory, current)?,
+            (None, Placement::First) => vec![self.read_one(reader)?],
+            (None, Placement::Beside(name)) => {
+                vec![self.read_further(reader, &self.compose, name, &current.projects)?]
+            }
+            (None, Placement::Replacing(earlier)) => {
+                if earlier.record.single.is_some() != self.image.is_some() {
+                    let option = if self.image.is_some() { "--compose" } else { "--image" };
+                    let what = format!(
+                        "{service} was created with {option}, and needs that option to keep its volumes"
+                    );
+                    return Err(Failure::new(exit::USAGE, what));
+                }
+                let name = &earlier.record.name;
+                let neighbours = current.beside(name);
+                vec![self.read_one(Reader {
+                    name,
+                    earlier: Some(earlier),
+                    neighbours: Some(&neighbours),
+                    ..reader
+                })?]
+            }
+        };
+        for project in &mut projects {
+            if !matches!(placement, Placement::Replacing(_)) {
+                project.record.has_exact_times = appliance.features().has_exact_files();
+            }
+            if let Some(has_barrier) = self.reply_barrier {
+                project.record.is_barrier_off = !has_barrier;
+            }
         }
+        Ok(projects)
+    }
+
+    fn read_one(&self, reader: Reader<'_>) -> Result<Project, Failure> {
         let Some(image) = &self.image else {
             return reader.files(&self.compose, &self.env_files, &self.profiles);
         };
-        let mut single = earlier.and_then(|record| record.single.clone()).unwrap_or_default();
+        let mut single = reader.earlier.and_then(|earlier| earlier.record.single.clone()).unwrap_or_default();
         single.environment.extend(self.env.iter().cloned());
         single.volumes.extend(self.volumes.iter().cloned());
         reader.single(image, single)
     }
-}
 
-/// An application that is being created.
-pub(super) struct NewApplication {
-    args: ApplicationArgs,
-    appliance: Appliance,
-    stager: Stager,
-    project: Project,
-    revision: Revision,
-    /// What the data leaves of the disk.
-    room: Room,
-    /// The operator's probe, which cannot pass before the containers run.
-    probe: Option<ProbeConfig>,
-}
-
-impl NewApplication {
-    pub(super) fn read(
-        args: &ApplicationArgs,
-        guest: Guest,
-        network: Network,
-        output: &Output,
-    ) -> Result<Self, Failure> {
-        let appliance = Appliance::find()?;
-        appliance.check_network(network)?;
-        let stager = Stager::new(guest, output)?;
-        let mut project = args.read(&stager, &appliance, None, network)?;
-        project.record.has_exact_times = appliance.features().has_exact_files();
-        Ok(Self {
-            args: args.clone(),
-            appliance,
-            stager,
-            project,
-            revision: Revision::new(),
-            room: Room::UNKNOWN,
-            probe: None,
-        })
-    }
-
-    /// Adds the disk, the probe and the forwards to the settings.
-    pub(super) fn configure(&mut self, spec: &mut ServiceSpec) -> Result<(), Failure> {
-        let disk = spec.hardware.disk_size.get_or_insert(Bytes::new(DISK_BYTES));
-        if let Some(vm) = &mut spec.service.vm {
-            if vm.memory.get() < MEMORY_BYTES_MIN || disk.get() < DISK_BYTES_MIN {
-                let memory = Bytes::new(MEMORY_BYTES_MIN);
-                let disk = Bytes::new(DISK_BYTES_MIN);
-                let what = format!("the appliance needs at least --memory {memory} and --disk-size {disk}");
-                return Err(Failure::new(exit::USAGE, what));
+    /// Reads a project that joins others.
+    fn read_further(
+        &self,
+        reader: Reader<'_>,
+        paths: &[PathBuf],
+        name: Option<&str>,
+        neighbours: &[Resident],
+    ) -> Result<Project, Failure> {
+        let name = match name {
+            Some(name) => name.to_owned(),
+            None => project::docker_name(reader.host, reader.appliance, paths, &self.env_files)?,
+        };
+        let check_free = |name: &str| {
+            if neighbours.iter().all(|other| other.record.name != name) {
+                return Ok(());
             }
-            vm.disk = Some(self.appliance.disk.clone());
-        }
-        self.appliance.check_disk(spec)?;
-        spec.options.compose = true;
-        spec.service.probe = Some(appliance_probe());
-        adapt_forwards(spec, &[], &self.project.record.ports);
-        self.project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
-        Ok(())
+            Err(Failure::new(exit::USAGE, format!("the guest already has a project {name}"))
+                .with_hint("omit --add to update it, or give this one another `name`"))
+        };
+        check_free(&name)?;
+        let reader = Reader { name: &name, neighbours: Some(neighbours), ..reader };
+        let project = reader.files(paths, &self.env_files, &self.profiles)?;
+        check_free(&project.record.name).map(|()| project)
     }
 
-    /// Finds the data of the volumes, and prints the plan. `verdict` is the node's answer to the settings.
-    pub(super) fn plan(
-        &mut self,
-        spec: &ServiceSpec,
-        imports: &ImportArgs,
-        verdict: Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let host = &self.stager.host;
-        let disk_bytes = spec.hardware.disk_size.map_or(DISK_BYTES, Bytes::get);
-        self.room = Room::of_partition(disk_bytes.saturating_sub(SYSTEM_BYTES));
-        let wishes =
-            Wishes { all: imports.all_volumes, requests: &imports.requests, selections: &imports.selections };
-        volumes::import(host, &mut self.project, &wishes, &mut self.room)?;
-        let features = self.appliance.features();
-        features.check(&mut self.project)?;
-        let format = features.format_for(&self.project);
-        files::pack(host, &mut self.project, format, &mut self.room, None)?;
-        self.args.present(&self.stager, &mut self.project, spec, verdict)
-    }
-
-    /// Collects all files and images, so that a missing one is found before anything is created. The operator's probe
-    /// leaves the settings until [`Self::confirm`].
-    pub(super) fn fetch(&mut self, spec: &mut ServiceSpec) -> Result<(), Failure> {
-        if super::probe::chosen(spec).is_some() {
-            self.probe = spec.service.probe.replace(appliance_probe());
+    fn read_stacks(
+        &self,
+        reader: Reader<'_>,
+        directory: &Path,
+        current: &Current,
+    ) -> Result<Vec<Project>, Failure> {
+        let read = |path: &PathBuf, neighbours: &[Resident]| {
+            let project = self.read_further(reader, std::slice::from_ref(path), None, neighbours);
+            project.map_err(in_project(&path.display().to_string()))
+        };
+        let mut alone = Vec::new();
+        for path in stacks::find(directory)? {
+            let project = read(&path, &current.projects)?;
+            alone.push((path, project));
         }
-        let supply = self.args.supply(&self.stager.host);
-        self.revision.set_project(&self.stager.host, &self.project, &supply)?;
-        self.revision.fetch_images(&self.stager.host, &mut self.room)?;
-        self.stager.guest.check_interrupt()
-    }
-
-    /// Starts the containers again if a failover has returned the guest to an earlier state, and adds the probe.
-    pub(super) fn confirm(&self, created: &mut Changed) -> Result<(), Failure> {
-        let installed = self.stager.installed().ok();
-        if installed.as_ref().is_some_and(|installed| installed.finished.is_none()) {
-            self.start(created)?;
+        let mut neighbours = current.projects.clone();
+        let mut projects = Vec::new();
+        for path in stacks::in_order(alone) {
+            let project = read(&path, &neighbours)?;
+            neighbours.push(Resident::draft(&project));
+            projects.push(project);
         }
-        match installed.filter(|_| self.project.network == Network::Lan).map(|installed| installed.address) {
-            Some(address) if address.is_empty() => {
-                created
-                    .warnings
-                    .push("the guest has no address yet, because no DHCP server has answered".to_owned());
-            }
-            Some(address) => {
-                self.stager.host.say(&format!("the guest has the address {}", escaped(&address)))
-            }
-            None => {}
-        }
-        if self.probe.is_some() {
-            match self.add_probe() {
-                Ok(changed) => {
-                    created.settings = changed.settings;
-                    created.definition = changed.definition;
-                }
-                Err(failure) => created.warnings.push(format!(
-                    "the probe is missing, and `snapctl service set` adds it: {}",
-                    failure.error
-                )),
-            }
-        }
-        Ok(())
-    }
-
-    fn add_probe(&self) -> Result<Changed, Failure> {
-        let mut current = crate::compose::definition(&self.stager.guest)?;
-        current.spec.service.probe.clone_from(&self.probe);
-        self.stager
-            .guest
-            .client
-            .post(routes::SET_SERVICE, &SetCall::new(current.definition.target(), current.spec))
-    }
-
-    /// Starts the containers in the new service, or purges that. Returns the number of the first snapshot that must be
-    /// durable for the application to be.
-    pub(super) fn start(&self, created: &Changed) -> Result<u64, Failure> {
-        let Guest { client, service, .. } = &self.stager.guest;
-        let outcome = self.stager.insist(|| {
-            self.stager.stage(&self.revision)?;
-            self.stager.start(&self.revision, self.args.health_timeout)?;
-            self.stager.finish(&self.revision)?;
-            // The daemon names no snapshot if it cannot reach the primary.
-            if let Ok(Some(next)) = client.post(routes::SAVE, &ServiceCall { service: service.clone() }) {
-                return Ok(next.seq);
-            }
-            let newest = client.status()?.service(service).and_then(|it| it.status.running_seq);
-            // This request keeps the service from idling, so another snapshot follows.
-            self.stager.installed()?;
-            Ok(newest.unwrap_or(0) + 1)
-        });
-        outcome.map_err(|failure| {
-            let call =
-                created.definition.as_ref().map(|definition| DeleteCall::new(definition.target(), true));
-            let hint = match call.map(|call| client.post(routes::PURGE_SERVICE, &call)) {
-                Some(Ok(_)) => {
-                    "the service was not created; fix the cause and run the command again".to_owned()
-                }
-                _ => format!("`snapctl service delete {service} --purge` removes what is left of it"),
-            };
-            Failure::new(failure.exit_code, format!("{service} did not start: {}", failure.error))
-                .with_hint(hint)
-        })
+        Ok(projects)
     }
 }

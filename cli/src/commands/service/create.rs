@@ -18,13 +18,14 @@ use sustain_proto::human::escaped;
 use sustain_store::Progress;
 use sustain_vmdriver::{Firmware, MacAddress};
 
-use super::application::{APPLICATION_HOLD, ApplicationArgs, ImportArgs, NewApplication};
+use super::application::{APPLICATION_HOLD, ApplicationArgs, ImportArgs};
 use super::boot_files::{self, Source, Upload};
 use super::changed::{describe_members, describe_ports, public_entry_nodes};
 use super::clients::address_warning;
 use super::definition::DefinitionArgs;
 use super::durability::{default_for, promise, small_cluster_warning};
 use super::explain::{marked, merge_problem, peers_needed};
+use super::new_application::NewApplication;
 use super::options::SpecArgs;
 use super::seed;
 use crate::client::Client;
@@ -62,8 +63,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// A disk image may be raw, qcow2, vmdk, vdi, vhd or vhdx, and compressed.
 ///
-/// With --compose or --image, the VM is the appliance, with 1GiB of memory and a disk of 16GiB by default. Published
-/// ports become forwards, and the command returns when the containers are healthy. See docs/guide/compose.md.
+/// With --compose, --stacks or --image, the VM is the appliance, with 1GiB of memory and a disk of 16GiB by default.
+/// Published ports become forwards, and the command returns when the containers are healthy. If they are not, the
+/// service keeps its data, and `service update` finishes it. See docs/guide/compose.md.
 ///
 /// Example: snapctl service create git --compose ./gitea --import-volumes
 ///
@@ -72,6 +74,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[command(after_help = EXIT_CODES)]
 #[command(mut_arg("memory", |it| it.default_value_if("application", ArgPredicate::IsPresent, "1GiB")))]
 #[command(mut_arg("secret_file", |it| it.help(SECRET_FILE_HELP).long_help(None)))]
+#[command(mut_arg("dry_run", |it| it.requires("application")))]
+#[command(mut_arg("reply_barrier", |it| it.requires("application")))]
 #[command(mut_group("ApplicationArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 #[command(mut_group("ImportArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 pub(crate) struct CreateArgs {
@@ -267,7 +271,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
             // The guest runs no command until the voters have its first snapshot. The start reports any failure.
             let _ = steps.wait_until_durable(&client, &mut created.clone(), 0, args.timeout);
         }
-        seq_min = application.start(&created.changed)?;
+        seq_min = application.start(&mut created.changed)?;
     }
     let mut outcome = if args.no_wait {
         Ok(())

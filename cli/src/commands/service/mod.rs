@@ -21,7 +21,10 @@ mod host;
 mod hostnames;
 mod large_disk;
 mod ls;
+mod new_application;
+mod next_revision;
 mod options;
+mod outdated;
 mod power;
 mod probe;
 mod proposal;
@@ -40,6 +43,7 @@ pub(crate) use restored::restore_forwards;
 use clap::{Args, Subcommand};
 use sustain_node::operations::Failure;
 
+use crate::commands::files::checkout;
 use crate::output::Output;
 use crate::target::Selection;
 
@@ -61,7 +65,9 @@ pub(crate) struct ServiceArgs {
 enum ServiceCommand {
     Create(Box<create::CreateArgs>),
     Set(Box<set::SetArgs>),
-    Update(update::UpdateArgs),
+    Update(Box<update::UpdateArgs>),
+    Outdated(outdated::OutdatedArgs),
+    Checkout(checkout::CheckoutArgs),
     Delete(delete::DeleteArgs),
     Undelete(delete::UndeleteArgs),
     Add(add::AddArgs),
@@ -77,6 +83,8 @@ pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> 
         ServiceCommand::Create(args) => create::run(*args, selection, output),
         ServiceCommand::Set(args) => set::run(*args, selection, output),
         ServiceCommand::Update(args) => update::run(&args, selection, output),
+        ServiceCommand::Outdated(args) => outdated::run(&args, selection, output),
+        ServiceCommand::Checkout(args) => checkout::run(&args, selection, output),
         ServiceCommand::Delete(args) => delete::delete(args, selection, output),
         ServiceCommand::Undelete(args) => delete::undelete(args, selection, output),
         ServiceCommand::Add(args) => add::run(args, selection, output),

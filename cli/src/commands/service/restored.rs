@@ -11,7 +11,7 @@ use super::changed::{describe_ports, editable};
 use super::explain::marked;
 use crate::commands::files::read_small_file;
 use crate::compose::ports::{FORWARDS_FILE, SavedForwards};
-use crate::compose::project::Record;
+use crate::compose::record::Record;
 use crate::output::Output;
 use crate::target::Selection;
 

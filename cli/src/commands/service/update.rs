@@ -10,17 +10,17 @@ use sustain_node::config::ServiceSpec;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_node::routes::{self, UpdateCall};
+use sustain_proto::human::escaped;
 use sustain_proto::{PinName, ServiceName};
 
-use super::application::ApplicationArgs;
+use super::application::{ApplicationArgs, ImportArgs};
 use super::changed::describe_ports;
 use super::explain::marked;
+use super::next_revision::Next;
 use crate::compose;
-use crate::compose::appliance::Appliance;
-use crate::compose::files;
 use crate::compose::ports::{Network, Published, SavedForwards, adapt_forwards};
-use crate::compose::revision::Revision;
 use crate::compose::stage::Stager;
+use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::session::Guest;
@@ -31,24 +31,53 @@ const STAGINGS_MAX: u32 = 3;
 
 /// Update a Compose application, and undo that if it does not become healthy
 ///
-/// Run it on any node that has the cluster secret and the appliance. Files and images are uploaded while the old
-/// version serves, and a tag is looked up anew unless `pull_policy` says otherwise. Clients then wait while the VM is
-/// pinned and the new version starts. If that does not become healthy, code and data return to the pin, and the command
-/// exits with 1. Forwards follow the published ports. See docs/guide/compose.md.
+/// Run it on any node that has the cluster secret. Without options, it fetches the newer images of all projects. Only
+/// --compose, --stacks, --image and --appliance need the appliance on that node.
 ///
-/// Example: snapctl service update git --compose compose.yaml
+/// Files and images are uploaded while the old version serves, and a tag is looked up anew unless `pull_policy` says
+/// otherwise. Clients then wait while the VM is pinned and the new version starts. If that does not become healthy,
+/// code and data return to the pin, and the command exits with 1. Forwards follow the published ports. See
+/// docs/guide/compose.md.
+///
+/// Example: snapctl service update git --compose ./gitea
+///
+/// Example: snapctl service update home --add --compose ./wiki --import-volumes
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
+#[command(mut_group("ImportArgs", |it| it.requires("add")))]
+#[command(mut_arg("stacks", |it| it.requires("add").conflicts_with("project")))]
 pub(crate) struct UpdateArgs {
     /// Service name
-    name: ServiceName,
+    pub(super) name: ServiceName,
 
     #[command(flatten)]
-    application: ApplicationArgs,
+    pub(super) application: ApplicationArgs,
+
+    /// Project to update or to add [default: the one that has the files' name under Docker, or without files all]
+    #[arg(long, value_name = "NAME")]
+    pub(super) project: Option<String>,
+
+    /// Put the project beside those that the guest has
+    #[arg(long, requires = "projects")]
+    pub(super) add: bool,
+
+    #[command(flatten)]
+    pub(super) imports: ImportArgs,
+
+    /// Remove the containers of a project, and keep its volumes and files
+    #[arg(long, value_name = "PROJECT", conflicts_with_all = ["application", "project", "appliance", "reply_barrier"])]
+    pub(super) remove: Option<String>,
+
+    /// Also delete the volumes and files of that project, unless another one uses them
+    #[arg(long, requires = "remove")]
+    pub(super) purge: bool,
+
+    #[command(flatten)]
+    pub(super) confirm: Confirm,
 
     /// Replace the guest's kernel and Docker by this machine's appliance, with a reboot; volumes stay
     #[arg(long)]
-    appliance: bool,
+    pub(super) appliance: bool,
 
     /// Let the new version open connections before it is healthy
     ///
@@ -66,32 +95,47 @@ struct Report<'a> {
     durable: bool,
     /// Why the update was undone, if it was.
     undone: Option<String>,
+    changes: &'a [String],
     warnings: Vec<String>,
 }
 
 struct Update<'a> {
     args: &'a UpdateArgs,
     stager: Stager,
-    revision: Revision,
-    old_ports: Vec<Published>,
-    new_ports: Vec<Published>,
-    /// Whether the old or the new version has volumes on file servers.
-    has_shares: bool,
+    next: Next,
 }
 
 pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let name = &args.name;
-    if !args.application.is_given() && !args.appliance {
-        return Err(Failure::new(exit::USAGE, "nothing to update")
-            .with_hint("give --compose, --image or --appliance"));
-    }
     let client = selection.client()?;
-    let update = Update::prepare(args, Stager::new(Guest::new(client.clone(), name.clone()), output)?)?;
-    if args.application.dry_run {
-        return Ok(exit::SUCCESS);
+    let stager = Stager::new(Guest::new(client.clone(), name.clone()), output)?;
+    let Some(next) = Next::prepare(args, &stager)? else { return Ok(exit::SUCCESS) };
+    let update = Update { args, stager, next };
+    let Next { changes, problems, .. } = &update.next;
+    let exit_code = if problems.is_empty() { exit::SUCCESS } else { exit::PARTIAL };
+    let mut report = Report {
+        service: name,
+        pinned: None,
+        durable: true,
+        undone: None,
+        changes,
+        warnings: problems.clone(),
+    };
+    let listed: String = changes.iter().map(|change| format!("change: {}\n", escaped(change))).collect();
+    if args.application.dry_run || !update.next.is_needed {
+        let verdict = match (update.next.is_needed, problems.is_empty()) {
+            (false, true) => format!("{name} has the newest images"),
+            _ => "nothing was changed".to_owned(),
+        };
+        output
+            .result(&report, |report| format!("{listed}{}{verdict}", marked("warning", &report.warnings)))?;
+        return Ok(exit_code);
+    }
+    if !listed.is_empty() {
+        update.stager.host.say(listed.trim_end());
     }
     let Outcome { pinned, durable, undone, .. } = update.apply()?;
-    let mut report = Report { service: name, pinned, durable, undone, warnings: Vec::new() };
+    report = Report { pinned, durable, undone, ..report };
     if let Some(why) = &report.undone {
         let mut failure =
             Failure::new(exit::FAILURE, format!("the new version of {name} has failed:\n{why}"));
@@ -121,7 +165,7 @@ pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> 
         report.warnings.push("the update is not durable yet: `snapctl status` shows when it is".to_owned());
     }
     output.result(&report, |report| text + &marked("warning", &report.warnings))?;
-    Ok(exit::SUCCESS)
+    Ok(exit_code)
 }
 
 fn probed_port(spec: &ServiceSpec) -> Option<NonZeroU16> {
@@ -134,71 +178,21 @@ fn holds_downloads(spec: &ServiceSpec) -> bool {
     is_outbound || Network::of(spec) == Network::Lan
 }
 
-impl<'a> Update<'a> {
-    /// Prints the plan. Unless this is a dry run, it also collects the files and looks the images up.
-    fn prepare(args: &'a UpdateArgs, stager: Stager) -> Result<Self, Failure> {
-        let mut spec = compose::definition(&stager.guest)?.spec;
-        let appliance = Appliance::find()?;
-        let installed = stager.insist(|| stager.installed())?;
-        super::large_disk::check_data(&args.name, &spec, &installed)?;
-        let mut revision = Revision::new();
-        if args.appliance {
-            appliance.check_network(Network::of(&spec))?;
-            appliance.check_disk(&spec)?;
-            revision.set_system(&appliance);
-        } else if installed.system != appliance.version {
-            stager
-                .host
-                .say("this machine has another version of the appliance, which --appliance would install");
-        }
-        let old_ports = installed.finished.unwrap_or_default().ports;
-        let new_ports = installed.current.clone().unwrap_or_default().ports;
-        let has_shares = installed.current.as_ref().is_some_and(|record| record.has_shares);
-        let mut update = Self { args, stager, revision, old_ports, new_ports, has_shares };
-        if !args.application.is_given() {
-            update.check_forwards()?;
-            return Ok(update);
-        }
-        let mut project = args.application.read(
-            &update.stager,
-            &appliance,
-            installed.current.as_ref(),
-            Network::of(&spec),
-        )?;
-        if let Some(record) = installed.current {
-            project.succeed(record)?;
-        }
-        project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
-        update.new_ports.clone_from(&project.record.ports);
-        adapt_forwards(&mut spec, &update.old_ports, &update.new_ports);
-        let host = &update.stager.host;
-        update.has_shares |= project.record.has_shares;
-        let features = if args.appliance { appliance.features() } else { installed.features.clone() };
-        features.check(&mut project)?;
-        let format = installed.features.format_for(&project);
-        let mut room = update.stager.insist(|| update.stager.room("/data", "/data/staged"))?;
-        let mounts = update.stager.insist(|| update.stager.installed_mounts())?;
-        files::pack(host, &mut project, format, &mut room, Some(&mounts))?;
-        args.application.present(&update.stager, &mut project, &spec, update.check_forwards())?;
-        if !args.application.dry_run {
-            update.revision.set_project(host, &project, &args.application.supply(host))?;
-        }
-        Ok(update)
-    }
+/// Returns the call that adapts the forwards to other published ports, if that changes any.
+pub(super) fn change_of_forwards(
+    guest: &Guest,
+    old: &[Published],
+    new: &[Published],
+) -> Result<Option<SetCall>, Failure> {
+    let current = compose::definition(guest)?;
+    let mut spec = current.spec.clone();
+    adapt_forwards(&mut spec, old, new);
+    Ok((spec != current.spec).then(|| SetCall::new(current.definition.target(), spec)))
+}
 
-    fn check_forwards(&self) -> Result<(), Failure> {
-        if let Some(mut call) = self.change_of_forwards()? {
-            call.dry_run = true;
-            self.stager.guest.client.post(routes::SET_SERVICE, &call)?;
-        }
-        Ok(())
-    }
-
+impl Update<'_> {
     fn change_of_forwards(&self) -> Result<Option<SetCall>, Failure> {
-        let current = compose::definition(&self.stager.guest)?;
-        let mut spec = current.spec.clone();
-        adapt_forwards(&mut spec, &self.old_ports, &self.new_ports);
-        Ok((spec != current.spec).then(|| SetCall::new(current.definition.target(), spec)))
+        change_of_forwards(&self.stager.guest, &self.next.old_ports, &self.next.new_ports)
     }
 
     fn apply(&self) -> Result<Outcome, Failure> {
@@ -208,10 +202,10 @@ impl<'a> Update<'a> {
         let new = self.change_of_forwards()?.map(|call| call.spec);
         let call = UpdateCall {
             service: guest.service.clone(),
-            revision: self.revision.id,
+            revision: self.next.revision.id,
             timeout_ms,
             may_download: self.args.allow_downloads,
-            has_shares: self.has_shares,
+            has_shares: self.next.has_shares,
             skips_probe: new.as_ref().is_some_and(|new| probed_port(new) != probed_port(&old)),
         };
         if call.skips_probe {
@@ -219,10 +213,10 @@ impl<'a> Update<'a> {
         }
         let mut stagings = 0;
         loop {
-            self.stager.insist(|| self.stager.stage(&self.revision))?;
-            if self.old_ports != self.new_ports && Network::of(&old) == Network::Gateway {
+            self.stager.insist(|| self.stager.stage(&self.next.revision))?;
+            if self.next.old_ports != self.next.new_ports && Network::of(&old) == Network::Gateway {
                 self.stager
-                    .insist(|| self.stager.save_forwards(&SavedForwards::of(&old, &self.old_ports)))?;
+                    .insist(|| self.stager.save_forwards(&SavedForwards::of(&old, &self.next.old_ports)))?;
             }
             stagings += 1;
             guest.check_interrupt()?;
@@ -232,7 +226,7 @@ impl<'a> Update<'a> {
                 return Ok(updated);
             }
             // Only a revision that was incomplete in the guest deserves another attempt.
-            if self.stager.has_staged(&self.revision).unwrap_or(true) {
+            if self.stager.has_staged(&self.next.revision).unwrap_or(true) {
                 return Ok(updated);
             }
         }
@@ -243,7 +237,7 @@ impl<'a> Update<'a> {
         let client = &self.stager.guest.client;
         let changed =
             self.change_of_forwards()?.map(|call| client.post(routes::SET_SERVICE, &call)).transpose()?;
-        warnings.extend(self.stager.insist(|| self.stager.finish(&self.revision))?);
+        warnings.extend(self.stager.insist(|| self.stager.finish(&self.next.revision))?);
         Ok(changed)
     }
 }

@@ -14,6 +14,9 @@ const APPLIED: &str = "annotations attach blkio_config build cap_add cap_drop cg
     privileged profiles pull_policy read_only restart runtime scale secrets security_opt shm_size stdin_open \
     stop_grace_period stop_signal sysctls tmpfs tty ulimits user userns_mode uts volumes volumes_from working_dir";
 
+/// The logging drivers that Docker has built in, without journald.
+const LOG_DRIVERS: &str = "awslogs fluentd gcplogs gelf json-file local none splunk syslog";
+
 fn has_text(entries: &Value, is_wanted: impl Fn(&str) -> bool) -> bool {
     list(entries).iter().filter_map(Value::as_str).any(is_wanted)
 }
@@ -58,8 +61,10 @@ impl Translator<'_> {
                 "the platform is {platform}; set `platform: linux/amd64`, with an image for that"
             ));
         }
-        if get(service, "logging")["driver"] == "journald" {
-            self.refuse("the logging driver journald is not available; set `logging: !reset null`");
+        if let Some(driver) = get(service, "logging")["driver"].as_str()
+            && !LOG_DRIVERS.split(' ').any(|known| known == driver)
+        {
+            self.refuse(&format!("the logging driver {driver} is not available; set `logging: !reset null`"));
         }
     }
 
@@ -73,10 +78,11 @@ impl Translator<'_> {
                 continue;
             };
             let mut services = self.original["services"].as_object().into_iter().flat_map(Object::values);
-            if !services.any(|other| other["container_name"] == name) {
+            if !services.any(|other| other["container_name"] == name) && !self.lent.containers.contains(name)
+            {
+                self.result.strangers.insert(("containers", name.to_owned()));
                 self.warn(&format!(
-                    "`{key}` names the container {name} of another project, which the guest lacks; add its file with \
-                     --compose"
+                    "`{key}` names the container {name} of another project, which the guest lacks; add that one first"
                 ));
             }
         }

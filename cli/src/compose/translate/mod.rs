@@ -7,7 +7,7 @@ mod checks;
 pub(super) mod demands;
 pub(super) mod shares;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,10 +19,13 @@ use serde_json::{Map, Value};
 use self::build::Build;
 use self::demands::Demands;
 use self::shares::Share;
+use super::neighbours::Lent;
 use super::ports::{Network, Published};
+use super::resident::SECRET_PREFIX;
 
-/// The guest's directories for paths inside the project's directory, and for all others.
+/// The guest's directories for paths inside the first project's directory, inside those of further ones, and elsewhere.
 pub(super) const PROJECT_FILES: &str = "/data/files/project";
+pub(super) const FURTHER_FILES: &str = "/data/files/projects";
 pub(super) const HOST_FILES: &str = "/data/files/host";
 
 /// Paths for which the guest's own file serves the same purpose as the host's.
@@ -111,6 +114,8 @@ pub(super) enum Cure {
     Avx,
     /// Data for the volume with this key.
     Import(String),
+    /// Another project on the network with this name.
+    Neighbour(String),
 }
 
 #[derive(Debug, Default)]
@@ -126,6 +131,8 @@ pub(super) struct Translation {
     pub(super) volumes: BTreeMap<String, String>,
     /// The volumes on file servers, by their keys in the file.
     pub(super) shares: BTreeMap<String, Share>,
+    /// The section and the name of each network, volume and container that it expects of another project in vain.
+    pub(super) strangers: BTreeSet<(&'static str, String)>,
     pub(super) demands: Demands,
     pub(super) ports: Vec<Published>,
     pub(super) warnings: Vec<String>,
@@ -140,21 +147,31 @@ pub(super) fn secret_variables(model: &Object) -> Vec<&str> {
     sections.flat_map(Map::values).filter_map(|entry| entry["environment"].as_str()).collect()
 }
 
-/// Translates the model of the project in `directory`. `variables` has the values of [`secret_variables`].
-/// `aliases` replaces the places that mounts would have in the guest.
-pub(super) fn translate(
-    mut model: Object,
-    directory: &Path,
-    variables: &Value,
-    network: Network,
-    aliases: &BTreeMap<PathBuf, PathBuf>,
-) -> Translation {
+/// Where a project is, and what awaits it in the guest.
+#[derive(Clone, Copy)]
+pub(super) struct Surroundings<'a> {
+    pub(super) directory: &'a Path,
+    /// The guest's directory for the paths inside that one.
+    pub(super) files: &'a Path,
+    /// The values of [`secret_variables`].
+    pub(super) variables: &'a Value,
+    pub(super) network: Network,
+    /// Replaces the places that mounts would have in the guest.
+    pub(super) aliases: &'a BTreeMap<PathBuf, PathBuf>,
+    pub(super) lent: &'a Lent,
+}
+
+/// Translates the model of a project.
+pub(super) fn translate(mut model: Object, surroundings: Surroundings<'_>) -> Translation {
+    let Surroundings { directory, files, variables, network, aliases, lent } = surroundings;
     let mut translator = Translator {
         directory,
+        files,
         original: Value::Object(model.clone()),
         variables,
         network,
         aliases,
+        lent,
         place: String::new(),
         ports: BTreeMap::new(),
         result: Translation::default(),
@@ -167,7 +184,9 @@ pub(super) fn translate(
     }
     for (name, volume) in entries(&mut model, "volumes") {
         translator.place = format!("volumes.{name}");
-        translator.volume(name, volume);
+        if !translator.borrow("volumes", volume) {
+            translator.volume(name, volume);
+        }
     }
     for kind in ["secrets", "configs"] {
         for (name, secret) in entries(&mut model, kind) {
@@ -191,6 +210,9 @@ pub(super) fn translate(
     }
     for (name, network) in entries(&mut model, "networks") {
         translator.place = format!("networks.{name}");
+        if translator.borrow("networks", network) {
+            continue;
+        }
         translator.network(network);
         // Without IPv6 in the container, an IPv6 client could not keep its address.
         if public_networks.contains(name) {
@@ -256,11 +278,13 @@ fn is_live(path: &Path) -> bool {
 
 struct Translator<'a> {
     directory: &'a Path,
+    files: &'a Path,
     /// The model with the paths of this machine.
     original: Value,
     variables: &'a Value,
     network: Network,
     aliases: &'a BTreeMap<PathBuf, PathBuf>,
+    lent: &'a Lent,
     /// The key that is being translated, for messages.
     place: String,
     /// The place and the target of each published port, by its number and whether it is for UDP.
@@ -290,15 +314,30 @@ impl Translator<'_> {
         }
     }
 
+    /// Makes a network or a volume external if another project has created it, and returns whether that is so.
+    fn borrow(&mut self, section: &'static str, resource: &mut Object) -> bool {
+        let name = unescaped(get(resource, "name"));
+        let is_external = get(resource, "external") == true;
+        let Some(in_guest) = self.lent.find(section, &name, is_external) else {
+            self.result.strangers.extend(is_external.then_some((section, name)));
+            return false;
+        };
+        *resource = Object::from_iter([
+            ("external".to_owned(), true.into()),
+            ("name".to_owned(), escaped(&in_guest)),
+        ]);
+        true
+    }
+
     fn network(&mut self, network: &mut Object) {
         self.check_driver(network, "bridge");
         if network.remove("external").is_some_and(|external| external == true) {
             if let Some(name @ ("bridge" | "host" | "none")) = get(network, "name").as_str() {
                 self.refuse(&format!("it is Docker's own; give its services `network_mode: {name}` instead"));
             }
-            self.warn(
-                "this external network is created in the guest, where no other project's container is on it",
-            );
+            let what = "this external network is created in the guest, where no other project is on it; \
+                        `service update NAME --add` puts a project beside the others";
+            self.warn_unless(Cure::Neighbour(unescaped(get(network, "name"))), what);
         }
         if get(network, "enable_ipv4") == false {
             self.warn("`enable_ipv4` is ignored");
@@ -346,7 +385,7 @@ impl Translator<'_> {
             if value.is_null() {
                 self.refuse(&format!("the variable {variable} is not set"));
             }
-            *variable = format!("SUSTAIN_SECRET_{}", self.result.secrets.len());
+            *variable = format!("{SECRET_PREFIX}{}", self.result.secrets.len());
             self.result.secrets.insert(variable.clone(), unescaped(value));
         }
     }
@@ -422,7 +461,7 @@ impl Translator<'_> {
             return None;
         }
         let target = match source.strip_prefix(self.directory) {
-            Ok(inner) if self.directory.parent().is_some() => cleaned(&Path::new(PROJECT_FILES).join(inner)),
+            Ok(inner) if self.directory.parent().is_some() => cleaned(&self.files.join(inner)),
             _ if is_live(&source) => {
                 self.refuse(&format!(
                     "{text} belongs to this machine; list the other mounts under `volumes: !override`"

@@ -6,14 +6,20 @@ use serde_json::json;
 
 use super::*;
 
+pub(in crate::compose) fn translated_in(model: &Value, directory: &str, network: Network) -> Translation {
+    let surroundings = Surroundings {
+        directory: Path::new(directory),
+        files: Path::new(PROJECT_FILES),
+        variables: &json!({ "TOKEN": "a$$b" }),
+        network,
+        aliases: &BTreeMap::new(),
+        lent: &Lent::default(),
+    };
+    translate(model.as_object().unwrap().clone(), surroundings)
+}
+
 fn translated(model: &Value) -> Translation {
-    translate(
-        model.as_object().unwrap().clone(),
-        Path::new("/home/me/app"),
-        &json!({ "TOKEN": "a$$b" }),
-        Network::Gateway,
-        &BTreeMap::new(),
-    )
+    translated_in(model, "/home/me/app", Network::Gateway)
 }
 
 fn bind(source: &str) -> Value {
@@ -157,10 +163,15 @@ fn demands_add_up_over_services_and_replicas() {
     let services = json!({
         "a": { "mem_reservation": "100", "cpus": 1.5, "healthcheck": { "interval": "1m4s" } },
         "b": { "deploy": { "replicas": 2, "resources": { "limits": { "memory": "300" } } }, "healthcheck": {} },
-        "c": { "healthcheck": { "disable": true } },
+        "c": { "healthcheck": { "disable": true }, "shm_size": "40", "volumes": [{ "tmpfs": { "size": 2 } }] },
     });
-    let expected =
-        Demands { memory_reserved_bytes: 100, memory_limit_bytes: 600, cpus: 2, checks_per_day: 7_110 };
+    let expected = Demands {
+        memory_reserved_bytes: 100,
+        memory_limit_bytes: 600,
+        memory_files_bytes: 42,
+        cpus: 2,
+        checks_per_day: 7_110,
+    };
     assert_eq!(translated(&json!({ "services": services })).demands, expected);
 }
 
@@ -201,13 +212,7 @@ fn a_loopback_port_stays_off_the_lan() {
         |address, port: u16| json!({ "host_ip": address, "published": port.to_string(), "target": port });
     let ports = [port("127.0.0.1", 1), port("::1", 2), port("192.168.1.2", 2), port("0.0.0.0", 3)];
     let model = json!({ "services": { "a": { "ports": ports }, "b": { "network_mode": "host" } } });
-    let result = translate(
-        model.as_object().unwrap().clone(),
-        Path::new("/app"),
-        &Value::Null,
-        Network::Lan,
-        &BTreeMap::new(),
-    );
+    let result = translated_in(&model, "/app", Network::Lan);
     let ports = list(&result.model["services"]["a"]["ports"]);
     assert_eq!(
         Vec::from_iter(ports.iter().map(|it| it["host_ip"].as_str())),

@@ -81,11 +81,35 @@ impl FromStr for Selection {
 }
 
 /// What the operator wants to import.
-pub(crate) struct Wishes<'a> {
+#[derive(Clone)]
+pub(crate) struct Wishes {
     /// Whether the volumes without a request come from the local Docker.
     pub(crate) all: bool,
-    pub(crate) requests: &'a [Request],
-    pub(crate) selections: &'a [Selection],
+    pub(crate) requests: Vec<Request>,
+    pub(crate) selections: Vec<Selection>,
+}
+
+impl Wishes {
+    /// Takes the wishes for one of several projects, whose volumes are named PROJECT/NAME.
+    pub(crate) fn take_for(&mut self, project: &str) -> Self {
+        let prefix = format!("{project}/");
+        let is_own =
+            |volume: &mut String| volume.strip_prefix(&prefix).map(str::to_owned).map(|it| *volume = it);
+        Self {
+            all: self.all,
+            requests: self.requests.extract_if(.., |it| is_own(&mut it.volume).is_some()).collect(),
+            selections: self.selections.extract_if(.., |it| is_own(&mut it.volume).is_some()).collect(),
+        }
+    }
+
+    /// Fails if a wish was for none of the projects.
+    pub(crate) fn check_all_taken(&self) -> Result<(), Failure> {
+        let mut left =
+            self.requests.iter().map(|it| &it.volume).chain(self.selections.iter().map(|it| &it.volume));
+        let Some(volume) = left.next() else { return Ok(()) };
+        Err(Failure::new(exit::USAGE, format!("no project has the volume {volume}"))
+            .with_hint("with --stacks, name a volume as PROJECT/NAME"))
+    }
 }
 
 /// The data of one volume.
@@ -108,12 +132,12 @@ pub(super) struct Import {
 pub(crate) fn import(
     host: &Host,
     project: &mut Project,
-    wishes: &Wishes<'_>,
+    wishes: &Wishes,
     room: &mut Room,
 ) -> Result<(), Failure> {
     let origins = origins(host, project, wishes)?;
     let mut selected = BTreeMap::new();
-    for Selection { volume, directory } in wishes.selections {
+    for Selection { volume, directory } in &wishes.selections {
         let key = key_of(project, volume)?;
         if !origins.contains_key(&key) || selected.insert(key, (volume, directory)).is_some() {
             let what = format!("--import-directory names {volume} twice, or that volume is not imported");
@@ -178,17 +202,13 @@ fn key_of(project: &mut Project, volume: &str) -> Result<String, Failure> {
     Ok(volume.to_owned())
 }
 
-fn origins(
-    host: &Host,
-    project: &mut Project,
-    wishes: &Wishes<'_>,
-) -> Result<BTreeMap<String, Origin>, Failure> {
+fn origins(host: &Host, project: &mut Project, wishes: &Wishes) -> Result<BTreeMap<String, Origin>, Failure> {
     let mut origins = BTreeMap::new();
     if wishes.all {
         origins.extend(project.translation.volumes.keys().map(|volume| (volume.clone(), Origin::Project)));
     }
     let mut requested = BTreeMap::new();
-    for Request { volume, origin } in wishes.requests {
+    for Request { volume, origin } in &wishes.requests {
         if requested.insert(key_of(project, volume)?, origin.clone()).is_some() {
             return Err(Failure::new(exit::USAGE, format!("--import-volume names {volume} twice")));
         }
@@ -224,7 +244,7 @@ fn origins(
 
 /// A project whose named volumes all come from files may be on a machine without Docker.
 fn anonymous_volumes(host: &Host, project: &mut Project) -> Result<Vec<Anonymous>, Failure> {
-    local_docker::anonymous_volumes(host, &project.docker_name).or_else(|failure| {
+    local_docker::anonymous_volumes(host, &project.record.docker_name).or_else(|failure| {
         project.translation.warnings.push(format!("no anonymous volume is imported: {}", failure.error));
         host.check_interrupt().map(|()| Vec::new())
     })

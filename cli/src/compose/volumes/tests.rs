@@ -81,7 +81,9 @@ fn a_directory_below_the_top_is_named_and_can_be_selected() {
         tar -C old -cf dotted.tar .; tar -C old -czf bare.tgz 'a b/x/table' 'a b/x/link'",
     );
     for (source, has_owner) in [("old", true), ("dotted.tar", true), ("bare.tgz", false)] {
-        assert!(opened(&host, source, None).unwrap().warnings[0].contains("db=a b/x`"), "{source}");
+        let advice = opened(&host, source, None).unwrap().warnings.concat();
+        // The manual packs a volume as that archive is packed, and the advice would then hide its data.
+        assert_eq!(advice.contains("db=a b/x`"), source != "dotted.tar", "{source}");
         let import = opened(&host, source, Some("a b/x")).unwrap();
         assert!(import.warnings.is_empty() && import.has_owner == has_owner, "{source}");
         assert!(opened(&host, source, Some("")).unwrap().warnings.is_empty());

@@ -1,0 +1,15 @@
+services:
+  web:
+    image: ${REGISTRY}/page
+    init: true
+    restart: unless-stopped
+    container_name: blog
+    env_file: blog.env
+    networks: [proxy]
+    volumes: [./posts:/data, ./theme:/data/theme:ro, notices:/data/notices]
+
+networks:
+  proxy: { name: front, external: true }
+
+volumes:
+  notices: { name: proxy_notices, external: true }
