@@ -103,7 +103,9 @@ fn release_next(mut socket: &File, flag: &File, sync: &mut dyn FnMut() -> io::Re
             last = packet_of(&message[..count])?.unwrap_or(last);
         }
         flag.write_all_at(b"1", 0)?;
-        while sync().is_err() {
+        while let Err(error) = sync() {
+            // This goes to the console.
+            let _ = writeln!(io::stderr(), "cannot sync /data: {error}");
             thread::sleep(RETRY_PAUSE);
         }
     }

@@ -73,6 +73,27 @@ fn mentioned_files(text: &str) -> Vec<(String, bool)> {
     found
 }
 
+/// Logic: removes the lines that set these variables, with all lines of a quoted value.
+fn without_variables(text: &[u8], names: &[&str]) -> Vec<u8> {
+    let mut kept = Vec::new();
+    let mut open_quote = None;
+    for line in text.split_inclusive(|byte| *byte == b'\n') {
+        let words = String::from_utf8_lossy(line);
+        if let Some(quote) = open_quote {
+            open_quote = open_quote.filter(|_| !words.contains(quote));
+            continue;
+        }
+        let (name, value) = words.split_once(['=', ':']).unwrap_or_default();
+        if names.contains(&name.trim_start_matches('\u{feff}').trim().trim_start_matches("export ").trim()) {
+            let quote = value.trim_start().chars().next().filter(|first| matches!(first, '"' | '\''));
+            open_quote = quote.filter(|quote| value.matches(*quote).count() == 1);
+        } else {
+            kept.extend(line);
+        }
+    }
+    kept
+}
+
 impl Originals {
     /// Describes a project that has only this Compose file.
     pub(super) fn of_text(text: &str) -> Self {
@@ -80,7 +101,8 @@ impl Originals {
     }
 
     /// Reads the Compose files, and the files that they name. `built` are the services whose images are built.
-    pub(super) fn collect(sources: &Sources<'_>, built: &[&str]) -> Self {
+    /// The variables of their `secrets` are left out.
+    pub(super) fn collect(sources: &Sources<'_>, built: &[&str], secrets: &[&str]) -> Self {
         let directory = &sources.directory;
         let place = |path: &PathBuf| match path.strip_prefix(directory) {
             Ok(inner) => inner.to_owned(),
@@ -94,7 +116,7 @@ impl Originals {
         let given = Vec::from_iter(sources.files.iter().chain(&sources.env_files));
         let mut pending =
             Vec::from_iter(given.iter().map(|path| ((*path).clone(), sources.files.contains(path))));
-        pending.push((directory.join(".env"), false));
+        pending.extend(sources.env_files.is_empty().then(|| (directory.join(".env"), false)));
         let mut left_bytes = BYTES_MAX;
         while let Some((path, is_compose)) = pending.pop() {
             let Some(bytes) = path.metadata().ok().filter(|it| it.is_file()).map(|it| it.len()) else {
@@ -118,9 +140,7 @@ impl Originals {
             }
             if is_compose {
                 let own_directory = path.parent().unwrap_or(directory);
-                pending.extend(
-                    own_directory.starts_with(directory).then(|| (own_directory.join(".env"), false)),
-                );
+                pending.extend((!given.contains(&&path)).then(|| (own_directory.join(".env"), false)));
                 for (name, is_compose) in
                     mentioned_files(String::from_utf8_lossy(&contents).trim_start_matches('\u{feff}'))
                 {
@@ -133,10 +153,14 @@ impl Originals {
                     pending.push((cleaned(&base.join(name)), is_compose));
                 }
             }
+            let contents = if is_compose { contents } else { without_variables(&contents, secrets) };
             originals.files.insert(place(&path), STANDARD.encode(contents));
         }
         if !built.is_empty() {
-            originals.gaps.push(format!("the files from which {} is built are left out", built.join(", ")));
+            originals.gaps.push(format!(
+                "the files and the secrets with which {} is built are left out",
+                built.join(", ")
+            ));
         }
         originals
     }
@@ -190,6 +214,12 @@ services:\r
         );
         assert_eq!(files, [("a", true), ("b", true), ("c", false), ("d", true), ("z", false), ("e", false)]);
         assert!(found.iter().all(|(name, _)| name != "no"), "{found:?}");
+    }
+
+    #[test]
+    fn the_secrets_of_a_build_are_left_out() {
+        let text = "\u{feff}KEY=1\r\nKEYS=2\r\nexport KEY = 'a\nb'\n KEY: \"c\"\nTZ=UTC";
+        assert_eq!(without_variables(text.as_bytes(), &["KEY"]), b"KEYS=2\r\nTZ=UTC");
     }
 
     proptest! {

@@ -95,7 +95,7 @@ pub(crate) struct Plan {
     copied: Vec<Copied>,
     /// The volumes and mounts that have no data. An update lists none, because the guest may have some.
     empty: Vec<String>,
-    /// The mounts that other projects fill.
+    /// The volumes and mounts that other projects fill.
     shared: Vec<String>,
     estimate: Estimate,
     /// The volumes that stay on file servers.
@@ -182,6 +182,11 @@ impl Plan {
                 }),
                 None => self.empty.push(format!("the volume {volume}")),
             }
+        }
+        for (volume, _, _) in
+            Resident::draft(project).resources("volumes").filter(|(.., is_borrowed)| *is_borrowed)
+        {
+            self.shared.push(format!("the volume {volume} is that of another project, and is not imported"));
         }
         for (name, needs) in &project.translation.services {
             self.empty.extend(needs.anonymous_volumes.iter().map(|path| format!("{path} in {name}")));

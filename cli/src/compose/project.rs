@@ -183,6 +183,15 @@ pub(crate) fn docker_name(
     Ok(sources.merge(None)?.model.get("name").map(unescaped).unwrap_or_default())
 }
 
+/// Lists the variables of the secrets that no container gets.
+fn build_variables(model: &Object) -> Vec<&str> {
+    let section = |name| model.get(name).and_then(Value::as_object).into_iter().flatten();
+    let used = section("services").filter_map(|(_, service)| service["secrets"].as_array()).flatten();
+    let used = Vec::from_iter(used.filter_map(|secret| secret["source"].as_str()));
+    let unused = section("secrets").filter(|(name, _)| !used.contains(&name.as_str()));
+    unused.filter_map(|(_, secret)| secret["environment"].as_str()).collect()
+}
+
 /// Removes what Compose itself derives from a project's name.
 fn without_names(mut model: Object) -> Object {
     model.remove("name");
@@ -257,8 +266,11 @@ impl Reader<'_> {
             project.take_docker_names(model, self.earlier);
         }
         let built = project.translation.services.iter().filter(|(_, needs)| needs.build.is_some());
-        project.originals =
-            Originals::collect(&sources, &Vec::from_iter(built.map(|(name, _)| name.as_str())));
+        project.originals = Originals::collect(
+            &sources,
+            &Vec::from_iter(built.map(|(name, _)| name.as_str())),
+            &build_variables(&model),
+        );
         project.files = sources.files;
         Ok(project)
     }

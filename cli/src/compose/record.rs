@@ -59,10 +59,13 @@ pub(crate) struct Record {
     pub(super) docker_names: BTreeMap<String, String>,
     /// The guest's directory for the mounts inside its own, unless the service was created with this project alone.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) place: Option<PathBuf>,
+    pub(crate) place: Option<PathBuf>,
     /// Whether its answers need not wait for its files in disk mode.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_barrier_off: bool,
+    /// Whether it has not been healthy since the service's creation failed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_unproven: bool,
     /// The names of all projects, in the record at the top of a revision with several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) projects: Vec<String>,

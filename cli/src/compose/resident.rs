@@ -1,7 +1,7 @@
 //! Logic: the projects that a guest has, as the files of its current revision describe them.
 //!
 //! A revision with one project has that project's files at its top. One with several has them in `projects/NAME`, and
-//! at its top the lists of all projects together.
+//! at its top the lists of all projects together. `former/NAME` says where the data of a removed project is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -21,7 +21,7 @@ pub(super) type Files = BTreeMap<String, String>;
 /// Prints the name and the text of each file of the current revision, each before a zero byte. The last name is `.`,
 /// whose text is the revision's name.
 pub(super) const LIST: &str = r#"cd /data/current 2>/dev/null || exit 0
-for file in * projects/*/*; do
+for file in * projects/*/* former/*/*; do
     [ ! -f "$file" ] || { printf '%s\0' "$file" && cat "$file" && printf '\0'; } || exit 1
 done
 printf '.\0%s\0' "$(basename "$(pwd -P)")""#;
@@ -47,8 +47,8 @@ pub(crate) struct Current {
     pub(super) name: Option<String>,
     /// The projects, in the order in which they start.
     pub(crate) projects: Vec<Resident>,
-    /// Whether it is that of a creation whose containers have not become healthy.
-    pub(crate) is_unproven: bool,
+    /// The projects that were removed without their data.
+    pub(crate) former: Vec<Resident>,
 }
 
 /// Whether a name from the guest is safe as that of a file.
@@ -87,7 +87,16 @@ impl Current {
                 }
             }
         }
-        Ok(Self { name: Some((*name).to_owned()), projects, is_unproven: files.contains_key("unproven") })
+        for project in &mut projects {
+            project.record.is_unproven |= files.contains_key("unproven");
+        }
+        let mut former = Vec::new();
+        for directory in files.keys().filter_map(|path| path.strip_suffix("record.json")) {
+            if directory.starts_with("former/") {
+                former.push(Resident::parse(&files, directory, directory)?);
+            }
+        }
+        Ok(Self { name: Some((*name).to_owned()), projects, former })
     }
 
     /// The names of the projects, for messages.
@@ -101,6 +110,12 @@ impl Current {
             Failure::new(exit::NOT_FOUND, format!("the application has no project {name}"))
                 .with_hint(format!("its projects are {}", self.names()))
         })
+    }
+
+    /// Returns the removed project that has this name, here or under Docker.
+    pub(crate) fn former(&self, name: &str) -> Option<&Resident> {
+        let by_name = self.former.iter().find(|project| project.record.name == name);
+        by_name.or_else(|| self.former.iter().find(|project| project.record.docker_name == name))
     }
 
     /// Returns all projects but the one with this name.
@@ -142,6 +157,23 @@ impl Resident {
             files: Files::from([("mounts".to_owned(), mounts)]),
             servers: Vec::new(),
         }
+    }
+
+    /// Keeps only what says where its data is. The guest drops its images, its networks and the IDs of its uploads.
+    pub(super) fn removed(&self) -> Self {
+        let mounts = text_of(self.mounts().keys().map(|place| format!("-\t.\t{}", place.display())));
+        let mut model = Object::new();
+        for (key, name, is_borrowed) in self.resources("volumes") {
+            model.entry("volumes").or_insert(serde_json::json!({}))[key] =
+                serde_json::json!({ "name": name, "external": is_borrowed });
+        }
+        let record = Record {
+            images: BTreeMap::new(),
+            origins: BTreeMap::new(),
+            ports: Vec::new(),
+            ..self.record.clone()
+        };
+        Self { record, model, files: Files::from([("mounts".to_owned(), mounts)]), servers: Vec::new() }
     }
 
     fn lines(&self, file: &str) -> impl Iterator<Item = &str> {
@@ -216,6 +248,16 @@ pub(super) fn describe(projects: &[Resident], changed: &[String]) -> Files {
         files.insert("no-barrier".to_owned(), String::new());
     }
     files
+}
+
+/// Returns the files for the projects that were removed.
+pub(super) fn describe_former(projects: &[Resident]) -> Files {
+    let mut all = Files::new();
+    for project in projects {
+        let files = project.describe().into_iter();
+        all.extend(files.map(|(file, text)| (format!("former/{}/{file}", project.record.name), text)));
+    }
+    all
 }
 
 fn describe_several(projects: &[Resident]) -> Files {
@@ -304,6 +346,22 @@ pub(super) mod tests {
         let alone = describe(&current.beside("wiki"), &[]);
         assert_eq!(alone, describe(&[proxy], &[]));
         assert_eq!([&alone["other-servers"], &alone["SUSTAIN_SECRET_0"]], ["web\n", "of\nproxy"]);
+    }
+
+    #[test]
+    fn a_removed_project_remembers_its_data_but_no_image_and_no_upload() {
+        let mut home =
+            resident("home", "/data/files/project/db", json!({ "volumes": { "db": { "name": "home_db" } } }));
+        home.record.docker_name = "gitea".to_owned();
+        let mut files = describe(&[resident("wiki", "/m", json!({}))], &[]);
+        files.extend(describe_former(&[home.removed()]));
+        files.insert("unproven".to_owned(), String::new());
+        let current = Current::parse(&listing(&files)).unwrap();
+        assert!(current.projects[0].record.is_unproven && current.names() == "wiki");
+        let former = current.former("gitea").unwrap();
+        assert_eq!(Vec::from_iter(former.mounts().into_values()), ["-\t.\t/data/files/project/db"]);
+        assert_eq!(former.resources("volumes").next().unwrap().1, "home_db");
+        assert!(former.record.name == "home" && former.record.images.is_empty());
     }
 
     #[test]

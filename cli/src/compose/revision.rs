@@ -1,7 +1,7 @@
 //! One version of an application: the small files that describe it to the guest, and the large parts that they name.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use sustain_node::exit;
@@ -33,6 +33,7 @@ pub(crate) struct Revision {
     description: Files,
     /// All projects of the guest. There are none in a revision that only replaces the appliance.
     projects: Vec<Resident>,
+    former: Vec<Resident>,
     /// The names of the projects that are started anew.
     changed: Vec<String>,
     images: Vec<Image>,
@@ -73,6 +74,7 @@ impl Revision {
             id: rand::random(),
             description: BTreeMap::new(),
             projects: Vec::new(),
+            former: Vec::new(),
             changed: Vec::new(),
             images: Vec::new(),
             mounts: BTreeMap::new(),
@@ -92,13 +94,16 @@ impl Revision {
 
     /// Creates a revision with the projects of the current one. The guest refuses it once that has been replaced.
     pub(crate) fn after(current: &Current) -> Self {
-        let mut revision = Self { projects: current.projects.clone(), ..Self::new() };
+        let mut revision =
+            Self { projects: current.projects.clone(), former: current.former.clone(), ..Self::new() };
         revision.describe("parent", &current.name);
         revision
     }
 
     /// Adds a project, or replaces the one of the same name. The guest may lack these images.
-    pub(crate) fn put(&mut self, project: Resident, images: impl IntoIterator<Item = Image>) {
+    pub(crate) fn put(&mut self, mut project: Resident, images: impl IntoIterator<Item = Image>) {
+        project.record.is_unproven = false;
+        self.former.retain(|former| former.record.name != project.record.name);
         self.images.extend(images);
         self.changed.push(project.record.name.clone());
         match self.projects.iter_mut().find(|other| other.record.name == project.record.name) {
@@ -108,7 +113,12 @@ impl Revision {
     }
 
     /// Removes a project, with the parts that these lines name.
-    pub(crate) fn remove(&mut self, name: &str, removals: &[String]) {
+    pub(crate) fn remove(&mut self, project: &Resident, removals: &[String], is_purged: bool) {
+        let name = project.record.name.as_str();
+        self.former.retain(|former| former.record.name != name);
+        if !is_purged {
+            self.former.push(project.removed());
+        }
         self.projects.retain(|project| project.record.name != name);
         self.describe("removals", removals);
     }
@@ -162,7 +172,36 @@ impl Revision {
         files.insert("shares".to_owned(), text_of(shares));
         files.insert(originals::FILE.to_owned(), to_value(&project.originals)?.to_string());
         self.put(Resident { record, model, files, servers: Vec::new() }, images.into_values());
+        let replaced = project.packed.iter().filter(|(_, packed)| !packed.is_unchanged);
+        self.recreate_borrowers(&Vec::from_iter(replaced.map(|(place, _)| place.as_path())));
         Ok(())
+    }
+
+    /// Recreates the containers of other projects that mount something at a place whose files are replaced. They would
+    /// otherwise keep a file that no longer has a name.
+    fn recreate_borrowers(&mut self, places: &[&Path]) {
+        for project in &mut self.projects {
+            let name = &project.record.name;
+            let own = project.mounts();
+            let is_borrowed = |path: &&PathBuf| {
+                places.iter().any(|place| path.starts_with(place)) && !own.contains_key(path.as_path())
+            };
+            let borrowed = Vec::from_iter(project.record.mounts.keys().filter(is_borrowed));
+            if borrowed.is_empty() || self.changed.contains(name) {
+                continue;
+            }
+            for (_, service) in entries(&mut project.model, "services") {
+                let mut volumes = service.get("volumes").and_then(Value::as_array).into_iter().flatten();
+                let is_user = volumes.any(|it| borrowed.contains(&&PathBuf::from(unescaped(&it["source"]))));
+                let has_secrets = service.contains_key("secrets") || service.contains_key("configs");
+                if let Some(Value::Object(labels)) =
+                    service.get_mut("labels").filter(|_| is_user || has_secrets)
+                {
+                    labels.insert(INPUTS_LABEL.to_owned(), format!("{:016x}", self.id).into());
+                }
+            }
+            self.changed.push(name.clone());
+        }
     }
 
     /// Lists the volumes that start with data, and warns of those that only an image asks for.
@@ -215,9 +254,9 @@ impl Revision {
 
     pub(super) fn pack_description(&self, host: &Host) -> Result<Part, Failure> {
         let directory = host.path(&self.name());
-        for (name, contents) in
-            resident::describe(&self.projects, &self.changed).iter().chain(&self.description)
-        {
+        let mut files = resident::describe(&self.projects, &self.changed);
+        files.extend(resident::describe_former(&self.former));
+        for (name, contents) in files.iter().chain(&self.description) {
             let path = directory.join(name);
             let parent = path.parent().unwrap_or(&directory);
             std::fs::create_dir_all(parent).map_err(cannot("create", parent))?;

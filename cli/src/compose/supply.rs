@@ -182,7 +182,8 @@ impl<'a> Supply<'a> {
         for place in places(needs, project.occasion) {
             match place {
                 Place::Guest => {
-                    if let Some(image) = in_guest(reference, project) {
+                    if let Some(mut image) = in_guest(reference, project) {
+                        image.origin.is_followed = is_followed;
                         return Ok(image);
                     }
                 }

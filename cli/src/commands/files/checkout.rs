@@ -1,9 +1,9 @@
 //! `snapctl service checkout`: writes the files of an application's projects, from a snapshot.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -62,7 +62,7 @@ pub(crate) struct CheckoutArgs {
 struct Written {
     project: String,
     directory: PathBuf,
-    /// The options with which `service update` reads it as before.
+    /// The options with which `service update` reads it as before. A service of `--image` has none.
     options: Vec<String>,
     /// The mounts that were left out, each with its path in the guest and in the checkout.
     data: Vec<[PathBuf; 2]>,
@@ -179,7 +179,7 @@ impl Checkout<'_> {
         let mut written = Written {
             project: record.name.clone(),
             directory: directory.to_owned(),
-            options: options(originals, directory),
+            options: if record.single.is_some() { Vec::new() } else { options(originals, directory) },
             data: Vec::new(),
             warnings: originals.gaps.clone(),
         };
@@ -263,9 +263,14 @@ fn describe(all: &[Written], origin: &Origin, is_shared: bool) -> String {
     let mut lines = Vec::new();
     for Written { project, directory, options, data, warnings } in all {
         let mut options = Vec::from_iter(options.iter().map(quoted));
-        options.extend(is_shared.then(|| format!("--project {project}")));
+        options.extend((is_shared && !options.is_empty()).then(|| format!("--project {project}")));
         lines.push(format!("wrote the project {project} to {}", quoted(directory)));
-        lines.push(format!("  `snapctl service update {service} {}` applies its changes", options.join(" ")));
+        if !options.is_empty() {
+            lines.push(format!(
+                "  `snapctl service update {service} {}` applies its changes",
+                options.join(" ")
+            ));
+        }
         for [place, to] in data {
             let from = quoted(format!("{service}:{}", place.display()));
             lines.push(format!(
@@ -289,7 +294,7 @@ pub(crate) fn run(args: &CheckoutArgs, selection: &Selection, output: &Output) -
         let checkout =
             Checkout { files, origin: &origin, ledger: ledger.lines().filter_map(ledger_entry).collect() };
         let mut projects = checkout.projects()?;
-        let is_shared = projects.len() > 1;
+        let is_shared = projects.len() > 1 || projects.iter().any(|(record, _)| record.place.is_some());
         if let Some(name) = &args.project {
             projects.retain(|(record, _)| record.name == *name);
             if projects.is_empty() {
@@ -310,7 +315,11 @@ pub(crate) fn run(args: &CheckoutArgs, selection: &Selection, output: &Output) -
                 code = if projects.len() > 1 { exit::PARTIAL } else { exit::NOT_FOUND };
                 continue;
             };
-            std::fs::create_dir_all(directory).map_err(cannot("create", directory))?;
+            // The directories that have protected a mounted secret are not part of the checkout.
+            let private = Permissions::from_mode(0o700);
+            let created = std::fs::create_dir_all(directory)
+                .and_then(|()| std::fs::set_permissions(directory, private));
+            created.map_err(cannot("create", directory))?;
             let own = if projects.len() > 1 { directory.join(&record.name) } else { directory.clone() };
             all.push(checkout.write(record, originals, &own)?);
         }

@@ -256,7 +256,7 @@ impl ApplicationArgs {
         let mut candidates = Vec::from_iter(&current.projects);
         if self.image.is_some() && candidates.len() > 1 {
             candidates.retain(|project| project.record.single.is_some());
-        } else if candidates.len() > 1 {
+        } else if self.image.is_none() && candidates.iter().any(|project| project.record.place.is_some()) {
             let name = project::docker_name(host, appliance, &self.compose, &self.env_files)?;
             candidates.retain(|project| project.record.name == name || project.record.docker_name == name);
         }
@@ -290,7 +290,7 @@ impl ApplicationArgs {
             (Some(directory), _) => self.read_stacks(reader, directory, current)?,
             (None, Placement::First) => vec![self.read_one(reader)?],
             (None, Placement::Beside(name)) => {
-                vec![self.read_further(reader, &self.compose, name, &current.projects)?]
+                vec![self.read_further(reader, &self.compose, name, &current.projects, current)?]
             }
             (None, Placement::Replacing(earlier)) => {
                 if earlier.record.single.is_some() != self.image.is_some() {
@@ -311,7 +311,8 @@ impl ApplicationArgs {
             }
         };
         for project in &mut projects {
-            if !matches!(placement, Placement::Replacing(_)) {
+            if !matches!(placement, Placement::Replacing(_)) && current.former(&project.record.name).is_none()
+            {
                 project.record.has_exact_times = appliance.features().has_exact_files();
             }
             if let Some(has_barrier) = self.reply_barrier {
@@ -331,13 +332,14 @@ impl ApplicationArgs {
         reader.single(image, single)
     }
 
-    /// Reads a project that joins others.
+    /// Reads a project that joins others. One that was removed earlier finds its data again.
     fn read_further(
         &self,
         reader: Reader<'_>,
         paths: &[PathBuf],
         name: Option<&str>,
         neighbours: &[Resident],
+        current: &Current,
     ) -> Result<Project, Failure> {
         let name = match name {
             Some(name) => name.to_owned(),
@@ -351,7 +353,9 @@ impl ApplicationArgs {
                 .with_hint("omit --add to update it, or give this one another `name`"))
         };
         check_free(&name)?;
-        let reader = Reader { name: &name, neighbours: Some(neighbours), ..reader };
+        let earlier = current.former(&name);
+        let name = earlier.map_or(&name, |earlier| &earlier.record.name);
+        let reader = Reader { name, earlier, neighbours: Some(neighbours), ..reader };
         let project = reader.files(paths, &self.env_files, &self.profiles)?;
         check_free(&project.record.name).map(|()| project)
     }
@@ -363,7 +367,7 @@ impl ApplicationArgs {
         current: &Current,
     ) -> Result<Vec<Project>, Failure> {
         let read = |path: &PathBuf, neighbours: &[Resident]| {
-            let project = self.read_further(reader, std::slice::from_ref(path), None, neighbours);
+            let project = self.read_further(reader, std::slice::from_ref(path), None, neighbours, current);
             project.map_err(in_project(&path.display().to_string()))
         };
         let mut alone = Vec::new();

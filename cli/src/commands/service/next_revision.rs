@@ -53,6 +53,10 @@ impl Next {
                 appliance.features().require("projects", "run several projects")?;
             }
         }
+        if args.application.reply_barrier == Some(true) {
+            let features = appliance.as_ref().map_or_else(|| installed.features.clone(), Appliance::features);
+            features.require("barrier", "sync before it answers")?;
+        }
         if args.application.is_given() {
             next.read_projects(args, stager, &installed, spec)?;
             if args.application.dry_run {
@@ -136,23 +140,28 @@ impl Next {
     fn remove_project(&mut self, args: &UpdateArgs, stager: &Stager, name: &str) -> Result<(), Failure> {
         let current = stager.current()?;
         let others = current.beside(name);
-        let removals = neighbours::removals(current.project(name)?, &others, args.purge);
+        let former = current.former.iter().find(|former| args.purge && former.record.name == name);
+        let project = former.map_or_else(|| current.project(name), Ok)?;
+        let keepers = current.former.iter().filter(|former| former.record.name != name).chain(&others);
+        let removals = neighbours::removals(project, &Vec::from_iter(keepers.cloned()), args.purge);
         if others.is_empty() {
             return Err(Failure::new(exit::USAGE, format!("{name} is the only project of {}", args.name))
                 .with_hint(format!("`snapctl service delete {}` deletes the service", args.name)));
         }
         let is_data = |line: &&String| line.starts_with("volume ") || line.starts_with("files ");
         self.changes.push(format!("the containers of the project {name} are removed"));
-        self.changes.extend(removals.iter().filter(is_data).map(|line| format!("deleted: {line}")));
+        let deleted = Vec::from_iter(removals.iter().filter(is_data).map(String::as_str));
+        self.changes.extend(deleted.iter().map(|line| format!("deleted: {line}")));
         if !args.purge {
             self.changes.push("its named volumes and its files stay, and --add finds them again".to_owned());
         } else if !args.application.dry_run {
-            args.confirm
-                .ask(&format!("the data of the project {name} will be deleted"), &stager.host.output)?;
+            let consequence =
+                format!("the data of the project {name} will be deleted ({})", deleted.join(", "));
+            args.confirm.ask(&consequence, &stager.host.output)?;
         }
         self.new_ports = Record::of_guest(others.iter().map(|project| &project.record)).ports;
         self.revision = Revision::after(&current);
-        self.revision.remove(name, &removals);
+        self.revision.remove(project, &removals, args.purge);
         Ok(())
     }
 
@@ -181,7 +190,7 @@ impl Next {
                     newer.image, newer.available, newer.installed
                 ));
             }
-            if current.is_unproven {
+            if project.record.is_unproven {
                 self.changes.push(format!("{name} is started again, because its creation has failed"));
             }
             if self.changes.len() > earlier_count {

@@ -121,7 +121,9 @@ fn update_images(bed: &mut Bed) {
     bed.wait_until_protected();
     bed.kill(bed.primary());
     assert_eq!(get(bed, SITE, "/blog/version"), "1\n");
-    assert_has(&update(bed, "", 0), "(2.0) in place of 1.0");
+    let printed = update(bed, "", 0);
+    assert_has(&printed, "(2.0) in place of 1.0");
+    assert!(printed.contains("blog is started again") && !printed.contains("proxy is started"), "{printed}");
     assert_eq!(get(bed, SITE, "/blog/version"), "2\n");
     assert_has(&update(bed, "", 0), "has the newest images");
     // This version runs, but does not listen.
@@ -168,6 +170,7 @@ fn add_and_remove(bed: &Bed) {
     for project in ["wiki", "proxy"] {
         update(bed, &format!("--remove {project} --purge --yes"), 0);
     }
+    assert_has(&update(bed, &format!("--compose wiki {HTTPD}"), 2), "--add adds another");
     assert_eq!(bed.run("exec app -- docker volume ls --quiet"), "proxy_notices\n");
     assert_eq!(bed.run("exec app -c web -- cat /data/notices/today"), "closed\n");
     bed.until("one project", || bed.run("status").contains("containers: web (running)\n").then_some(()));
