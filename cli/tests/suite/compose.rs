@@ -373,7 +373,7 @@ fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {
     }
 }
 
-fn new_appliance(bed: &mut Bed, _: &mut Value) {
+fn replace_appliance(bed: &Bed) {
     bed.script(
         "mkdir next; cd next; cp ../appliance/disk.raw ../appliance/docker-compose .; echo next >version
         printf 'cd /usr/lib/sustain\\nrm version\\nwrite version version\\n' |
@@ -381,6 +381,10 @@ fn new_appliance(bed: &mut Bed, _: &mut Value) {
     );
     let mut update = bed.snapctl(bed.primary(), "service update app --appliance");
     output(update.env("SUSTAIN_APPLIANCE_DIR", "next")).unwrap();
+}
+
+fn new_appliance(bed: &mut Bed, _: &mut Value) {
+    replace_appliance(bed);
     let script = "cat /usr/lib/sustain/version; ls /data/revisions | wc -l; docker images -q | wc -l";
     assert_eq!(bed.run(&format!("exec app -- sh -c '{script}'")).trim(), "next\n1\n3");
     assert_eq!(get(bed, NEW_SITE, "/"), "written\n");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use sustain_testkit::process::output;
 
 use super::bed::Bed;
-use super::{MEMORY_MIB, Running, SITE, assert_has, get};
+use super::{MEMORY_MIB, Running, SITE, assert_has, get, replace_appliance};
 use crate::support::PROGRAM;
 
 const NGINX: &str = "--image-archive compose-images/nginx-1.tar";
@@ -164,9 +164,11 @@ fn add_and_remove(bed: &Bed) {
     assert_eq!(get(bed, SITE, "/wiki/start"), "welcome\n");
     update(bed, "--remove wiki", 0);
     assert_has(&refusal(bed, "exec app -c wiki -- true"), "has no container wiki");
+    assert_eq!(started(), before);
+    replace_appliance(bed);
+    assert_eq!(get(bed, SITE, "/blog/first"), "first\n");
     update(bed, &add, 0);
     assert_eq!(bed.run("exec app -c wiki -- cat /data/start"), "welcome\n");
-    assert_eq!(started(), before);
     for project in ["wiki", "proxy"] {
         update(bed, &format!("--remove {project} --purge --yes"), 0);
     }

@@ -2,7 +2,6 @@ services:
   web:
     image: ${REGISTRY}/page
     init: true
-    restart: unless-stopped
     container_name: blog
     env_file: blog.env
     networks: [proxy]
