@@ -375,7 +375,8 @@ fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {
 
 fn replace_appliance(bed: &Bed) {
     bed.script(
-        "mkdir next; cd next; cp ../appliance/disk.raw ../appliance/docker-compose .; echo next >version
+        "mkdir next; cd next; for file in disk.raw docker-compose features; do cp ../appliance/$file .; done
+        echo next >version
         printf 'cd /usr/lib/sustain\\nrm version\\nwrite version version\\n' |
             debugfs -w -f - 'disk.raw?offset=1048576'",
     );
