@@ -24,7 +24,7 @@ fn bash_completes_commands_and_options_but_not_hidden_commands() {
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     };
     assert_eq!(complete(&["dem"]), "demo");
-    assert_eq!(complete(&["service", "ch"]), "check");
+    assert_eq!(complete(&["service", "ch"]), "checkout check");
     assert_eq!(complete(&["join", "--al"]), "--allow");
     assert_eq!(complete(&["status", "--js"]), "--json");
     for shell in ["zsh", "fish"] {
