@@ -33,12 +33,12 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
         log.as_array()?.iter().find(held).map(drop)
     };
     cluster.wait("durability", || durable(&cluster, 0));
-    // Another node may not have learnt yet that the snapshot is durable. It must then report "unknown", not "no".
+    // Only the pushing node knows whether the snapshot is durable. The others must report "unknown", not "no".
     let elsewhere = cluster.wait("the copy", || {
         let log = cluster.at(1, &["log", "files"])?;
         log.as_array()?.iter().find(|snapshot| snapshot["id"] == newest.as_str()).cloned()
     });
-    assert_ne!(elsewhere["durable"], false, "{elsewhere}");
+    assert!(elsewhere["durable"].is_null(), "{elsewhere}");
 
     cluster.kill(0);
     for node in 1..4 {
