@@ -19,8 +19,8 @@ use crate::text;
 /// List the snapshots of a service, oldest first
 ///
 /// Snapshots that are partly or entirely unreadable are listed with the reason; if all are, the command exits with
-/// 13. A snapshot is durable when enough other nodes have it or a descendant of it. For pushed files, only the node
-/// that stored them knows this; other nodes show `?`, or null with --json.
+/// 13. A snapshot is durable when enough other nodes have it or a descendant of it. For pushed files, other nodes learn
+/// this a few seconds after the one that stored them. Until then they show `?`, or null with --json.
 ///
 /// Example: snapctl --store ./states log mail
 #[derive(Debug, Args)]

@@ -33,12 +33,12 @@ fn files_pushed_at_a_node_that_is_then_lost_are_gathered_at_another() {
         log.as_array()?.iter().find(held).map(drop)
     };
     cluster.wait("durability", || durable(&cluster, 0));
-    // Only the pushing node knows whether the snapshot is durable. The others must report "unknown", not "no".
-    let elsewhere = cluster.wait("the copy", || {
+    // The other nodes learn it a little later. Until then they must report "unknown", not "no".
+    cluster.wait("a replica to know it", || {
         let log = cluster.at(1, &["log", "files"])?;
-        log.as_array()?.iter().find(|snapshot| snapshot["id"] == newest.as_str()).cloned()
+        let copy = log.as_array()?.iter().find(|snapshot| snapshot["id"] == newest.as_str())?;
+        copy["durable"].as_bool().map(|is_durable| assert!(is_durable, "{copy}"))
     });
-    assert!(elsewhere["durable"].is_null(), "{elsewhere}");
 
     cluster.kill(0);
     for node in 1..4 {

@@ -221,7 +221,7 @@ fn a_non_overwriting_restore_keeps_other_files_and_resumes_an_earlier_one() {
         assert_eq!((std::fs::read(&ram).unwrap(), files(&out)), (other, vec![ram.clone()]));
     }
     std::fs::remove_file(&ram).unwrap();
-    std::os::unix::fs::symlink("/nonexistent", &ram).unwrap();
+    std::os::unix::fs::symlink(dir.path().join("absent"), &ram).unwrap();
     assert!(is_refused(), "a link counts as a different file");
     std::fs::remove_file(&ram).unwrap();
     // Simulate an earlier restore that was killed after naming its first file.
