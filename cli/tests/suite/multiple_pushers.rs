@@ -45,7 +45,8 @@ fn a_push_at_another_node_continues_and_keeps_the_history() {
     for (name, bytes) in names.zip(contents.iter().chain([&contents[3]])) {
         let to = bench.path(&format!("to-{}", &name[..8]));
         let to_text = to.display().to_string();
-        cluster.wait("a gather", || cluster.at(7, &["gather", name, "--to", &to_text]));
+        // While the newest snapshot cannot be fetched, `@latest` writes an older one and exits with 3.
+        cluster.wait("a gather", || cluster.at(7, &["gather", name, "--to", &to_text, "--force"]));
         assert!(std::fs::read(to.join("state")).unwrap() == *bytes, "{name}");
     }
 }
