@@ -17,6 +17,7 @@ pub(crate) struct Signals {
     is_unsettled: AtomicBool,
     wants_sync: AtomicBool,
     has_operator: AtomicBool,
+    is_only_store: AtomicBool,
     unsynced_seq: Mutex<Option<u64>>,
     durable_seq: Mutex<Option<u64>>,
     replica_free_bytes: Mutex<Vec<u64>>,
@@ -95,6 +96,15 @@ impl Signals {
     /// See [`Observation::durable_seq`].
     pub(crate) fn set_durable_seq(&self, seq: Option<u64>) {
         *self.durable_seq.lock() = seq;
+    }
+
+    pub(crate) fn set_only_store(&self, is_only: bool) {
+        self.is_only_store.store(is_only, Ordering::SeqCst);
+    }
+
+    /// Whether no other member of the cluster, reachable or not, stores snapshots.
+    pub(crate) fn is_only_store(&self) -> bool {
+        self.is_only_store.load(Ordering::SeqCst)
     }
 
     pub(crate) fn set_replica_free_bytes(&self, bytes: Vec<u64>) {

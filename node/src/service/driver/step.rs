@@ -117,6 +117,7 @@ impl Driver {
         self.routing.publish(self.cx.now_ms(), &self.machine);
         self.measure_step();
         self.vm.signals().set_durable_seq(awaited_durable_seq(&self.cx, &self.machine));
+        self.vm.signals().set_only_store(self.machine.storing_peers() == 0);
         let reachable = self.cx.notes.iter().filter(|(peer, _)| self.machine.reaches(peer));
         let free_bytes = reachable.filter_map(|(_, notes)| Some(notes.space?.free_bytes));
         self.vm.signals().set_replica_free_bytes(free_bytes.collect());

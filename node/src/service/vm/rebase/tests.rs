@@ -580,3 +580,26 @@ fn a_collection_stops_waiting_for_peers_that_have_filled_up() {
     fixture.wait(&mut running);
     assert!(answered.try_recv().unwrap().is_ok());
 }
+
+#[test]
+fn a_collection_waits_for_absent_peers_but_not_in_a_cluster_without_any() {
+    for is_only_store in [false, true] {
+        let fixture = Fixture::new();
+        let mut running = fixture.running(1 << 20, 200);
+        fixture.save(&mut running).unwrap();
+        fixture.signals.set_only_store(is_only_store);
+        let (answer, mut answered) = tokio::sync::oneshot::channel();
+        running.collect(answer);
+        running.collect_if_due(&mut Vec::new());
+        assert!(!running.is_rebasing(), "its snapshot is still missing");
+        running.take_snapshot(&mut Vec::new()).unwrap();
+        // This is the time between two looks.
+        std::thread::sleep(Duration::from_millis(300));
+        running.collect_if_due(&mut Vec::new());
+        assert_eq!(running.is_rebasing(), is_only_store);
+        if is_only_store {
+            fixture.wait(&mut running);
+            assert!(answered.try_recv().unwrap().is_ok());
+        }
+    }
+}

@@ -115,16 +115,16 @@ impl Running {
         };
         self.collecting.due_ms = now_ms + LOOK_INTERVAL_MS;
         let is_stuck = self.is_failing || self.settings.awaits_probe || !self.settings.signals.has_peers();
+        let is_overdue = is_stuck && now_ms >= since_ms + LONELY_MS_MAX;
+        let is_saved = !self.is_failing && seq.is_some_and(|seq| self.seq >= seq);
         if let Some(durable) = durable.filter(|info| seq.is_some_and(|seq| info.seq >= seq)) {
             self.start_rebase(Some(durable.id), Occasion::Collection, reports);
-        } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX && !self.is_saving() {
-            if !self.is_failing && seq.is_some_and(|seq| self.seq >= seq) {
-                // A full standby may lack the room for anything but the result. The newest durable snapshot stays.
-                self.start_rebase(self.parent, Occasion::Collection, reports);
-            } else {
-                let why = "no new snapshot can be taken, so the older ones are kept";
-                self.collecting.conclude(now_ms, Err(why.to_owned()));
-            }
+        } else if is_saved && (is_overdue || self.settings.signals.is_only_store()) && !self.is_saving() {
+            // A full standby may lack the room for anything but the result. The newest durable snapshot stays.
+            self.start_rebase(self.parent, Occasion::Collection, reports);
+        } else if is_overdue && !self.is_saving() {
+            let why = "no new snapshot can be taken, so the older ones are kept";
+            self.collecting.conclude(now_ms, Err(why.to_owned()));
         }
     }
 
