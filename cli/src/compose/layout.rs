@@ -22,8 +22,8 @@ pub(super) struct Layout {
     /// Whether the selected directory contains anything, and whether it has an entry with its owner and mode.
     has_contents: bool,
     pub(super) has_own_entry: bool,
-    /// Whether it is an archive that has an entry for its top.
-    is_packed_inside: bool,
+    /// Whether the operator has chosen the top: it is a folder, or an archive that has an entry for its top.
+    pub(super) is_top_chosen: bool,
     /// A name that leads out of the volume.
     pub(super) escaping: Option<PathBuf>,
     /// Whether `tar --acls` has stored an ACL as text, and whether `tar --xattrs` has stored one as an attribute.
@@ -91,7 +91,7 @@ impl Layout {
             Some('h') => rest.split(" link to ").next(),
             _ => None,
         };
-        self.is_packed_inside |= rest == "./";
+        self.is_top_chosen |= rest == "./";
         self.add(Path::new(name.unwrap_or(rest)), kind == Some('d'));
     }
 
@@ -115,10 +115,10 @@ impl Layout {
         let near = self.named.iter().filter(is_near);
         let best =
             near.max_by_key(|named| (has_key(named), named.ends_with("_data"), named.components().count()));
-        // An archive with the entry `./` was packed inside a directory, which is the volume unless it is Docker's.
+        // A directory that the operator has chosen is the volume, unless it is Docker's.
         let likely = match best {
-            Some(best) if !self.is_packed_inside || best.ends_with("_data") => best,
-            _ if self.is_packed_inside => return None,
+            Some(best) if !self.is_top_chosen || best.ends_with("_data") => best,
+            _ if self.is_top_chosen => return None,
             _ => common,
         };
         (!likely.as_os_str().is_empty()).then_some(likely)

@@ -264,6 +264,7 @@ fn open(
         let parcel = Parcel::pack(host, Tree::of(&path.join(directory))?, Format::Exact, true, None)?;
         refuse_if_used(&parcel.survey, path)?;
         if selected.is_none() {
+            layout.is_top_chosen = true;
             parcel.tree.walk(&host.interrupt, &mut |entry| {
                 layout.add(&entry.name, entry.metadata.is_dir());
                 Ok(())

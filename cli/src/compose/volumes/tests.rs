@@ -72,6 +72,8 @@ fn a_truncated_archive_is_refused_and_a_wrapped_one_is_named() {
         assert!(opened(&host, source, None).is_err(), "{source}");
     }
     assert!(opened(&host, "a.tar", None).unwrap().warnings[0].contains("under data/"));
+    shell(&host, "mkdir shop_db; mv data shop_db/_data");
+    assert!(opened(&host, "shop_db", None).unwrap().warnings[0].contains("under _data/"));
 }
 
 #[test]
@@ -82,8 +84,8 @@ fn a_directory_below_the_top_is_named_and_can_be_selected() {
     );
     for (source, has_owner) in [("old", true), ("dotted.tar", true), ("bare.tgz", false)] {
         let advice = opened(&host, source, None).unwrap().warnings.concat();
-        // The manual packs a volume as that archive is packed, and the advice would then hide its data.
-        assert_eq!(advice.contains("db=a b/x`"), source != "dotted.tar", "{source}");
+        // The manual imports a volume as the first two, and the advice would then hide its data.
+        assert_eq!(advice.contains("db=a b/x`"), source == "bare.tgz", "{source}");
         let import = opened(&host, source, Some("a b/x")).unwrap();
         assert!(import.warnings.is_empty() && import.has_owner == has_owner, "{source}");
         assert!(opened(&host, source, Some("")).unwrap().warnings.is_empty());
