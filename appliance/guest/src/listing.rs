@@ -30,11 +30,11 @@ pub(crate) fn describe(
     let mut all = Vec::new();
     for (id, container) in containers(response) {
         let is_in_project = field(container, "com.docker.compose.oneoff") == Some("False");
-        let project = field(container, "com.docker.compose.project").filter(|_| is_shared);
-        let name = match (project, field(container, "com.docker.compose.service").filter(|_| is_in_project)) {
-            (Some(project), Some(service)) => format!("{project}/{service}"),
-            (None, Some(service)) => service.to_owned(),
-            (_, None) => container.split('"').next().unwrap_or_default().trim_start_matches('/').to_owned(),
+        let project = field(container, "com.docker.compose.project");
+        let name = match (project, field(container, "com.docker.compose.service")) {
+            (Some(project), Some(service)) if is_in_project && is_shared => format!("{project}/{service}"),
+            (_, Some(service)) if is_in_project => service.to_owned(),
+            _ => container.split('"').next().unwrap_or_default().trim_start_matches('/').to_owned(),
         };
         let docker_state = field(container, "State").unwrap_or("unknown");
         // What an operator's `docker run` or `compose run` has left behind is no part of the application.

@@ -57,8 +57,10 @@ impl Lent {
     /// Returns the guest's name for a network or volume of the file, if the project need not create it.
     pub(super) fn find(&self, section: &'static str, name: &str, is_external: bool) -> Option<String> {
         let key = (section, name.to_owned());
-        let renamed = self.renamed.get(&key).filter(|_| is_external);
-        renamed.or(self.in_guest.get(&key).map(|(_, name)| name)).cloned()
+        if is_external && let Some(renamed) = self.renamed.get(&key) {
+            return Some(renamed.clone());
+        }
+        self.in_guest.get(&key).map(|(_, name)| name.clone())
     }
 }
 

@@ -80,7 +80,9 @@ fn without_variables(text: &[u8], names: &[&str]) -> Vec<u8> {
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let words = String::from_utf8_lossy(line);
         if let Some(quote) = open_quote {
-            open_quote = open_quote.filter(|_| !words.contains(quote));
+            if words.contains(quote) {
+                open_quote = None;
+            }
             continue;
         }
         let (name, value) = words.split_once(['=', ':']).unwrap_or_default();

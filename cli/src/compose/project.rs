@@ -103,10 +103,11 @@ impl Project {
                 }
                 let key = format!("{section}.{key}");
                 let is_external = entry.get("external").is_some_and(|external| external == true);
-                let first = earlier
-                    .and_then(|earlier| earlier.record.docker_names.get(&key))
-                    .filter(|_| !is_external);
-                self.record.docker_names.insert(key, first.cloned().unwrap_or(name));
+                let name = match earlier.and_then(|earlier| earlier.record.docker_names.get(&key)) {
+                    Some(first) if !is_external => first.clone(),
+                    _ => name,
+                };
+                self.record.docker_names.insert(key, name);
             }
         }
     }

@@ -194,8 +194,8 @@ impl Revision {
                 let mut volumes = service.get("volumes").and_then(Value::as_array).into_iter().flatten();
                 let is_user = volumes.any(|it| borrowed.contains(&&PathBuf::from(unescaped(&it["source"]))));
                 let has_secrets = service.contains_key("secrets") || service.contains_key("configs");
-                if let Some(Value::Object(labels)) =
-                    service.get_mut("labels").filter(|_| is_user || has_secrets)
+                if (is_user || has_secrets)
+                    && let Some(Value::Object(labels)) = service.get_mut("labels")
                 {
                     labels.insert(INPUTS_LABEL.to_owned(), format!("{:016x}", self.id).into());
                 }

@@ -128,16 +128,16 @@ impl NewApplication {
         if installed.as_ref().is_some_and(|installed| installed.finished.is_none()) {
             self.start(created)?;
         }
-        match installed.filter(|_| self.network == Network::Lan).map(|installed| installed.address) {
-            Some(address) if address.is_empty() => {
+        if self.network == Network::Lan
+            && let Some(installed) = installed
+        {
+            if installed.address.is_empty() {
                 created
                     .warnings
                     .push("the guest has no address yet, because no DHCP server has answered".to_owned());
+            } else {
+                self.stager.host.say(&format!("the guest has the address {}", escaped(&installed.address)));
             }
-            Some(address) => {
-                self.stager.host.say(&format!("the guest has the address {}", escaped(&address)))
-            }
-            None => {}
         }
         if self.probe.is_some() {
             match self.add_probe() {

@@ -85,8 +85,10 @@ pub(super) fn run(args: &OutdatedArgs, selection: &Selection, output: &Output) -
     }
     let mut rows = Vec::new();
     for service in &client.status()?.services {
-        let is_named = args.name.as_ref().is_none_or(|name| name == service.name());
-        let Some(application) = service.overview.application.as_ref().filter(|_| is_named) else { continue };
+        if args.name.as_ref().is_some_and(|name| name != service.name()) {
+            continue;
+        }
+        let Some(application) = &service.overview.application else { continue };
         let stager = Stager::new(Guest::new(client.clone(), service.name().clone()), output)?;
         let mut row = Row {
             service: service.name().clone(),
