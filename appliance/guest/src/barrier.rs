@@ -7,7 +7,6 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::sys;
@@ -21,8 +20,6 @@ const QUEUES_FILE: &str = "/proc/net/netfilter/nfnetlink_queue";
 /// The kernel drops the packets beyond this number. The socket has room for the messages about all of them.
 const PACKETS_MAX: u32 = 4_096;
 const SOCKET_BYTES: i32 = 8 << 20;
-
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A packet that has waited this long is reported.
 const STALL: Duration = Duration::from_secs(5);
@@ -86,8 +83,16 @@ pub(crate) fn serve(flag: &Path) -> io::Result<()> {
     let mut socket = sys::netfilter_socket(SOCKET_BYTES)?;
     socket.write_all(&binding())?;
     loop {
-        release_next(&socket, &flag, &mut || sys::sync_file_system(&data))?;
+        release_next(&socket, &flag, &mut || sys::sync_file_system(&data).inspect_err(give_up_memory))?;
     }
+}
+
+/// Reboots the guest without a further sync. Linux reports a failed write-back once and does not repeat it, so a later
+/// sync would succeed, and the programs would acknowledge what only the guest's memory has.
+fn give_up_memory(error: &io::Error) {
+    // This goes to the console.
+    let _ = writeln!(io::stderr(), "cannot sync /data, so the guest reboots: {error}");
+    sys::reboot_now();
 }
 
 /// Waits for a packet and releases it, after a sync if the flag calls for one.
@@ -103,11 +108,7 @@ fn release_next(mut socket: &File, flag: &File, sync: &mut dyn FnMut() -> io::Re
             last = packet_of(&message[..count])?.unwrap_or(last);
         }
         flag.write_all_at(b"1", 0)?;
-        while let Err(error) = sync() {
-            // This goes to the console.
-            let _ = writeln!(io::stderr(), "cannot sync /data: {error}");
-            thread::sleep(RETRY_PAUSE);
-        }
+        sync()?;
     }
     socket.write_all(&release(last))
 }
@@ -173,9 +174,8 @@ mod tests {
             if attempts == 1 {
                 flag.write_all_at(b"0", 0).unwrap();
                 queue(3);
-                return Err(io::ErrorKind::StorageFull.into());
             }
-            Ok(())
+            if attempts == 3 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         };
         release_next(&socket, &flag, &mut sync).unwrap();
         assert_eq!(released(), Some(2));
@@ -183,7 +183,12 @@ mod tests {
         assert_eq!(released(), Some(3));
         queue(4);
         release_next(&socket, &flag, &mut sync).unwrap();
-        assert_eq!((released(), attempts), (Some(4), 3));
+        assert_eq!(released(), Some(4));
+        // The next sync would succeed without having saved the file.
+        flag.write_all_at(b"0", 0).unwrap();
+        queue(5);
+        release_next(&socket, &flag, &mut sync).unwrap_err();
+        assert_eq!((released(), attempts), (None, 3));
     }
 
     #[test]

@@ -18,12 +18,14 @@ const SOL_SOCKET: c_int = 1;
 const SO_RCVBUFFORCE: c_int = 33;
 const MSG_DONTWAIT: c_int = 0x40;
 const O_NOCTTY: c_int = 0o400;
+const RB_AUTOBOOT: c_int = 0x0123_4567;
 const TIOCSWINSZ: c_ulong = 0x5414;
 const TIOCGPTN: c_ulong = 0x8004_5430;
 
-// SAFETY: these are the declarations in sys/socket.h, sys/ioctl.h, stdlib.h and unistd.h.
+// SAFETY: these are the declarations in sys/socket.h, sys/ioctl.h, sys/reboot.h, stdlib.h and unistd.h.
 unsafe extern "C" {
     safe fn socket(domain: c_int, kind: c_int, protocol: c_int) -> c_int;
+    safe fn reboot(command: c_int) -> c_int;
     safe fn syncfs(file: c_int) -> c_int;
     safe fn unlockpt(file: c_int) -> c_int;
     fn setsockopt(socket: c_int, level: c_int, name: c_int, value: *const c_void, bytes: c_uint) -> c_int;
@@ -56,6 +58,11 @@ pub(crate) fn receive_now(socket: &File, buffer: &mut [u8]) -> io::Result<usize>
 /// Syncs the file system that has this file.
 pub(crate) fn sync_file_system(file: &File) -> io::Result<()> {
     checked(syncfs(file.as_raw_fd())).map(drop)
+}
+
+/// Resets the machine without a sync. For root, this does not return.
+pub(crate) fn reboot_now() {
+    reboot(RB_AUTOBOOT);
 }
 
 /// Opens a pseudoterminal, and returns its controlling end and the end for programs.
