@@ -70,7 +70,7 @@ PARTS_OF_SLOW_TIER = $(filter-out test-slow, \
 # The exception is test-faults, which without a slice runs the mode in DURABILITY.
 SCENARIOS := lan sites uplink bridged witness
 SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS)) command
-SLICES.test-compose := projects moving shares application gitea disk faults stacks barrier uploads
+SLICES.test-compose := projects moving shares application gitea disk faults stacks barrier uploads home-sync home-disk
 SLICES.test-connections := gateway lan dns page
 SLICES.test-package := install features systemd arm64
 SLICES.soak-household := weeks trims
@@ -344,10 +344,12 @@ test-compose: setup-compose ## Read projects, take an application through kills,
 		$(SLOW) --test suite --no-capture -E 'test(/^compose::shares::/)')
 	$(if $(filter application,$(SLICES)), \
 		SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose))
-	$(if $(filter gitea,$(SLICES)), \
+	$(if $(filter gitea home-%,$(SLICES)), \
 		dev/scripts/setup-packages dnsmasq-base:/usr/sbin/dnsmasq curl:curl git:git zstd:zstd; \
-		testdata/compose/gitea/build $(TARGET_DIR)/gitea-images; \
-		$(call CHECK_FAULTS,guest_with_gitea,compose::gitea))
+		testdata/compose/gitea/build $(TARGET_DIR)/gitea-images)
+	$(if $(filter gitea,$(SLICES)),$(call CHECK_FAULTS,guest_with_gitea,compose::gitea))
+	$(if $(filter home-sync,$(SLICES)),$(call CHECK_FAULTS,guest_in_sync_mode,compose::household))
+	$(if $(filter home-disk,$(SLICES)),$(call CHECK_FAULTS,guest_in_disk_mode,compose::household))
 	$(if $(filter disk,$(SLICES)), \
 		SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode))
 	$(if $(filter faults,$(SLICES)),$(call CHECK_FAULTS,guest_with_faults,compose::faults))

@@ -7,6 +7,7 @@ mod bed;
 mod disk_mode;
 mod faults;
 mod gitea;
+mod household;
 mod large_disk;
 mod moving;
 mod projects;

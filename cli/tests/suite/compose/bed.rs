@@ -60,12 +60,13 @@ fn command(outside: &Outside, home: &Path, program: &str) -> Command {
     command
 }
 
-fn script(outside: &Outside, home: &Path, text: &str) -> String {
+fn shell(outside: &Outside, home: &Path, text: &str) -> Command {
     let mut shell = command(outside, home, "sh");
     shell
         .env("SOURCE", env!("CARGO_MANIFEST_DIR"))
         .env("TARGET", Path::new(PROGRAM).ancestors().nth(2).unwrap());
-    output(shell.env("PASSWORD", PASSWORD).env("REGISTRY", REGISTRY).args(["-ec", text])).unwrap()
+    shell.env("PASSWORD", PASSWORD).env("REGISTRY", REGISTRY).args(["-ec", text]);
+    shell
 }
 
 impl Bed {
@@ -78,12 +79,12 @@ impl Bed {
         let cluster = Cluster::planned_in_network(&std::env::temp_dir(), NODES).unwrap();
         let outside = Outside::beside(cluster.network(), NODES).unwrap();
         let home = cluster.directory();
-        script(&outside, home, PREPARE);
+        output(&mut shell(&outside, home, PREPARE)).unwrap();
         let mut serve = command(&outside, home, "docker-registry");
         let registry =
             Process::start_logged(serve.args(["serve", "registry.yml"]), &home.join("registry.log")).unwrap();
         cluster.wait("the registry", || outside.at(|| TcpStream::connect(REGISTRY).ok()));
-        script(&outside, home, PUSH);
+        output(&mut shell(&outside, home, PUSH)).unwrap();
         let mut bed = Self { _registry: registry, outside, cluster };
         for node in 0..NODES {
             let config = bed.cluster.config(node.into());
@@ -111,8 +112,13 @@ impl Bed {
         self.cluster.directory().join(name)
     }
 
+    /// A script on the operator's machine.
+    pub(super) fn shell(&self, text: &str) -> Command {
+        shell(&self.outside, self.cluster.directory(), text)
+    }
+
     pub(super) fn script(&self, text: &str) -> String {
-        script(&self.outside, self.cluster.directory(), text)
+        output(&mut self.shell(text)).unwrap()
     }
 
     /// Gives the operator the registry's password.

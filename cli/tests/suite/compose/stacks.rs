@@ -68,6 +68,8 @@ fn name_containers(bed: &Bed) {
     }
     bed.run("cp -c blog/web pages/start app:/data/second");
     assert_eq!(bed.run("exec app -c blog/web -- cat /data/second"), "welcome\n");
+    // A proxy that configures itself finds the other projects' containers by their labels.
+    assert_has(&get(bed, SITE, "/docker/containers/json"), r#""proxy.route":"/blog""#);
     let log = bed.run("logs app proxy");
     assert!(
         log.contains("/blog/notices/today") && log.lines().all(|line| line.starts_with("proxy/")),
@@ -109,6 +111,10 @@ fn use_a_terminal(bed: &Bed) {
     keys.write_all(b"exit 7\r").unwrap();
     assert_eq!(bed.until("the shell's end", || script.try_wait().unwrap()).code(), Some(7));
     assert_eq!(get(bed, SITE, "/blog/edited"), "typed\n");
+    let in_appliance = format!("{PROGRAM} --config {} shell app", config.display());
+    let typed = "(echo 'tty; hostname; exit'; until [ -e ended ]; do sleep 1; done)";
+    let screen = bed.script(&format!("{typed} | script -qec '{in_appliance}; touch ended' /dev/null"));
+    assert!(screen.contains("/dev/pts/") && screen.contains("\nappliance\r"), "{screen}");
 }
 
 /// The operator's machine has neither the project nor the appliance any more.

@@ -6,7 +6,7 @@ services:
     restart: unless-stopped
     ports: ["8080:80"]
     networks: [front]
-    volumes: [notices:/notices, ./nginx.conf:/nginx.conf:ro]
+    volumes: [notices:/notices, ./nginx.conf:/nginx.conf:ro, /var/run/docker.sock:/docker.sock:ro]
 
 networks:
   front: { name: front }
