@@ -1,10 +1,10 @@
-# The time limits suit an emulated guest.
+# The times suit an emulated guest, in which a check takes seconds.
 x-timing: &timing
   interval: 1m
   timeout: 1m
   retries: 5
   start_period: 15m
-  start_interval: 5s
+  start_interval: 30s
 
 services:
   gitea:
