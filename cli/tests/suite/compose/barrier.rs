@@ -234,6 +234,15 @@ fn guest_has_its_barrier_only_where_it_would_lose_writes() {
     trial.bed.run("exec app -- killall -KILL sustain-barrier");
     assert_eq!(trial.web().request("GET /held", "", b"").unwrap().1, b"a");
 
+    // Only a reboot forgets the files that a failed sync has left in memory.
+    let boot = || output(&mut trial.bed.snapctl(0, "exec app -- cat /proc/sys/kernel/random/boot_id")).ok();
+    let first = boot().unwrap();
+    let mut web = trial.web();
+    trial.bed.run("exec app -- sh -c 'touch /data/unsaved; mount -o remount,abort /data'");
+    web.request("GET /held", "", b"").unwrap_err();
+    trial.bed.until("the reboot", || boot().filter(|boot| *boot != first));
+    assert_eq!(trial.web().request("GET /held", "", b"").unwrap().1, b"a");
+
     trial.bed.run("service set app --yes --durability sync");
     trial.bed.until("the end of the barrier", || (!trial.has_barrier()).then_some(()));
     trial.bed.run("service set app --yes --durability disk");
