@@ -87,6 +87,17 @@ impl Household {
         log.as_array().unwrap().iter().map(|snapshot| snapshot["seq"].as_u64().unwrap()).max().unwrap()
     }
 
+    /// Waits until the newest snapshot has no memory. Until a resumed guest has synced, its replies wait for a commit
+    /// and flushes do not, so this test's client would have no promise.
+    fn wait_for_cuts(&self) {
+        let bytes_max = self.library.versions.len() as u64 * BLOCK + (16 << 20);
+        self.library.counter.until("a snapshot without memory", || {
+            let log = self.library.run(&["log", SERVICE]);
+            let newest = log.as_array()?.iter().max_by_key(|snapshot| snapshot["seq"].as_u64())?;
+            (newest["bytes"].as_u64()? <= bytes_max).then_some(())
+        });
+    }
+
     fn delete_all(&mut self) {
         self.library.delete_mib(0..self.end_mib);
         self.library.collect();
@@ -316,6 +327,7 @@ fn live(seed: u64) {
         household.settle(false);
         println!("seed {seed}: {trouble:?} and {chore:?} took {:.0?}", began.elapsed());
     }
+    household.wait_for_cuts();
     // The contents of trimmed blocks are undefined after a failover, so the comparison ends with a written MiB.
     household.library.write_mib(household.end_mib..household.end_mib + 1);
     household.library.fail_over();
