@@ -87,15 +87,18 @@ impl Household {
         log.as_array().unwrap().iter().map(|snapshot| snapshot["seq"].as_u64().unwrap()).max().unwrap()
     }
 
-    /// Waits until the newest snapshot has no memory. Until a resumed guest has synced, its replies wait for a commit
-    /// and flushes do not, so this test's client would have no promise.
-    fn wait_for_cuts(&self) {
-        let bytes_max = self.library.versions.len() as u64 * BLOCK + (16 << 20);
-        self.library.counter.until("a snapshot without memory", || {
-            let log = self.library.run(&["log", SERVICE]);
-            let newest = log.as_array()?.iter().max_by_key(|snapshot| snapshot["seq"].as_u64())?;
-            (newest["bytes"].as_u64()? <= bytes_max).then_some(())
-        });
+    /// The size of that snapshot's regions.
+    fn newest_bytes(&self) -> u64 {
+        let log = self.library.run(&["log", SERVICE]);
+        let newest = log.as_array().unwrap().iter().max_by_key(|snapshot| snapshot["seq"].as_u64());
+        newest.unwrap()["bytes"].as_u64().unwrap()
+    }
+
+    /// Waits until snapshots are about as small as one without memory. Until a resumed guest has synced, its replies
+    /// wait for a commit and flushes do not, so this test's client would have no promise.
+    fn wait_for_cuts(&self, cut_bytes: u64) {
+        let has_no_memory = || (self.newest_bytes() <= cut_bytes + (16 << 20)).then_some(());
+        self.library.counter.until("a snapshot without memory", has_no_memory);
     }
 
     fn delete_all(&mut self) {
@@ -316,6 +319,7 @@ fn live(seed: u64) {
     let has_large_bursts = seed % 8 == 3 || seed % 8 == 6;
     let mut household =
         Household { library, random, has_witness, verifies, has_large_bursts, last_chore: None, end_mib: 0 };
+    let cut_bytes = household.newest_bytes();
     for _ in 0..TROUBLES_PER_SEED {
         let trouble = *TROUBLES.choose(&mut household.random).unwrap();
         let chore = *CHORES.choose(&mut household.random).unwrap();
@@ -327,7 +331,7 @@ fn live(seed: u64) {
         household.settle(false);
         println!("seed {seed}: {trouble:?} and {chore:?} took {:.0?}", began.elapsed());
     }
-    household.wait_for_cuts();
+    household.wait_for_cuts(cut_bytes);
     // The contents of trimmed blocks are undefined after a failover, so the comparison ends with a written MiB.
     household.library.write_mib(household.end_mib..household.end_mib + 1);
     household.library.fail_over();
