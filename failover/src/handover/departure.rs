@@ -122,7 +122,7 @@ impl Departure {
         let has_log = machine.is_logging() && is_powered;
         let mut rounds = HandOver::new(now_ms, if has_log { 0 } else { tolerance }, may_stay);
         if is_disk_full {
-            rounds = rounds.urgent(now_ms);
+            rounds.disk_filled(now_ms);
         }
         if has_log && target.is_some() {
             rounds = rounds.awaiting_target(now_ms);

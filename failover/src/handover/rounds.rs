@@ -86,8 +86,11 @@ impl HandOver {
     }
 
     /// Skips the first round and shortens the deadline: the disk has space for one more snapshot at best.
-    pub(crate) const fn urgent(self, now_ms: u64) -> Self {
-        Self { is_last: true, deadline_ms: now_ms + URGENT_MS, ..self }
+    pub fn disk_filled(&mut self, now_ms: u64) {
+        if !self.is_last {
+            self.is_last = true;
+            self.deadline_ms = self.deadline_ms.min(now_ms + URGENT_MS);
+        }
     }
 
     /// Halves the time for replication, because a stopping node has used the rest to prepare its guest.
@@ -268,6 +271,19 @@ mod tests {
         handover.saved(10, None);
         assert_eq!(handover.next(11, 3, false), None);
         assert_eq!(handover.next(10 + RETRY_MS, 3, false), Some(Save));
+    }
+
+    /// Regression: the disk filled up during the first round, whose snapshot was retried for 40 s while writes waited.
+    #[test]
+    fn a_disk_that_fills_up_ends_the_first_round() {
+        let mut handover = HandOver::new(0, 0, true);
+        assert_eq!(handover.next(0, 2, false), Some(Save));
+        handover.saved(10, None);
+        handover.disk_filled(10);
+        assert_eq!(handover.next(10 + RETRY_MS, 2, false), Some(SaveLast));
+        handover.saved(URGENT_MS, None);
+        handover.disk_filled(URGENT_MS);
+        assert_eq!(handover.next(10 + URGENT_MS, 2, false), Some(Stay));
     }
 
     /// All nodes of the cluster stop at once, so there is no node to wait for.

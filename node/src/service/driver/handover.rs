@@ -309,8 +309,13 @@ impl Driver {
         }
         self.input(Input::Paused(seq));
         self.merging.demotion.saved(self.cx.now_ms(), seq.is_some());
+        // The log needs no snapshot, and the guest's writes would wait for as long as that is retried.
+        let lacks_room = seq.is_none() && self.may_leave_full_disk();
         if let Some(departure) = &mut self.handover.current {
             departure.rounds.saved(self.cx.now_ms(), seq);
+            if lacks_room {
+                departure.rounds.disk_filled(self.cx.now_ms());
+            }
         }
         self.advance_handover();
     }
