@@ -14,6 +14,9 @@ use crate::sys;
 /// The file that exists while packets are queued.
 const ENABLED_FILE: &str = "/run/barrier";
 
+/// A file that each boot creates unless it exists.
+const DATA_FILE: &str = "/data/nfs-id";
+
 /// The kernel's line for each queue that has a reader.
 const QUEUES_FILE: &str = "/proc/net/netfilter/nfnetlink_queue";
 
@@ -83,7 +86,16 @@ pub(crate) fn serve(flag: &Path) -> io::Result<()> {
     let mut socket = sys::netfilter_socket(SOCKET_BYTES)?;
     socket.write_all(&binding())?;
     loop {
-        release_next(&socket, &flag, &mut || sys::sync_file_system(&data).inspect_err(give_up_memory))?;
+        release_next(&socket, &flag, &mut || save(&data).inspect_err(give_up_memory))?;
+    }
+}
+
+/// Syncs `/data`. That succeeds without any effect once ext4 has aborted its journal, but no file can be opened then.
+fn save(data: &File) -> io::Result<()> {
+    sys::sync_file_system(data)?;
+    match File::open(DATA_FILE) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
     }
 }
 

@@ -238,7 +238,9 @@ fn guest_has_its_barrier_only_where_it_would_lose_writes() {
     let boot = || output(&mut trial.bed.snapctl(0, "exec app -- cat /proc/sys/kernel/random/boot_id")).ok();
     let first = boot().unwrap();
     let mut web = trial.web();
-    trial.bed.run("exec app -- sh -c 'touch /data/unsaved; mount -o remount,abort /data'");
+    trial.bed.run("exec app -- mount -o remount,abort /data");
+    // This sets the flag of a change. The guest may reboot before the command has ended.
+    let _ = output(&mut trial.bed.snapctl(0, "exec app -- sh -c 'echo 0 >/sys/kernel/tracing/tracing_on'"));
     web.request("GET /held", "", b"").unwrap_err();
     trial.bed.until("the reboot", || boot().filter(|boot| *boot != first));
     assert_eq!(trial.web().request("GET /held", "", b"").unwrap().1, b"a");
