@@ -14,9 +14,6 @@ use crate::sys;
 /// The file that exists while packets are queued.
 const ENABLED_FILE: &str = "/run/barrier";
 
-/// A file that each boot creates unless it exists.
-const DATA_FILE: &str = "/data/nfs-id";
-
 /// The kernel's line for each queue that has a reader.
 const QUEUES_FILE: &str = "/proc/net/netfilter/nfnetlink_queue";
 
@@ -86,17 +83,26 @@ pub(crate) fn serve(flag: &Path) -> io::Result<()> {
     let mut socket = sys::netfilter_socket(SOCKET_BYTES)?;
     socket.write_all(&binding())?;
     loop {
-        release_next(&socket, &flag, &mut || save(&data).inspect_err(give_up_memory))?;
+        release_next(&socket, &flag, &mut || save(&data))?;
     }
 }
 
-/// Syncs `/data`. That succeeds without any effect once ext4 has aborted its journal, but no file can be opened then.
+/// Syncs `/data`, and reboots if the sync may have lost a write.
 fn save(data: &File) -> io::Result<()> {
-    sys::sync_file_system(data)?;
-    match File::open(DATA_FILE) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+    sys::sync_file_system(data).inspect_err(give_up_memory)?;
+    check_journal(sys::attribute_bytes(data, c"user.absent"), give_up_memory)
+}
+
+/// Judges the lookup of an attribute. Once ext4 has aborted its journal, a sync succeeds without any effect, and each
+/// lookup fails with `EIO`. Another failure shows nothing, so it only ends this process and drops the queued packets.
+fn check_journal(lookup: io::Result<usize>, on_abort: impl FnOnce(&io::Error)) -> io::Result<()> {
+    let Err(error) = lookup else { return Ok(()) };
+    match error.raw_os_error() {
+        Some(sys::ENODATA) => return Ok(()),
+        Some(sys::EIO) => on_abort(&error),
+        _ => {}
     }
+    Err(error)
 }
 
 /// Reboots the guest without a further sync. Linux reports a failed write-back once and does not repeat it, so a later
@@ -201,6 +207,18 @@ mod tests {
         queue(5);
         release_next(&socket, &flag, &mut sync).unwrap_err();
         assert_eq!((released(), attempts), (None, 3));
+    }
+
+    #[test]
+    fn only_an_aborted_journal_reboots_and_no_failure_releases_a_packet() {
+        let out_of_memory = 12;
+        for (code, expected) in
+            [(sys::ENODATA, (true, false)), (sys::EIO, (false, true)), (out_of_memory, (false, false))]
+        {
+            let mut reboots = false;
+            let outcome = check_journal(Err(io::Error::from_raw_os_error(code)), |_| reboots = true);
+            assert_eq!((outcome.is_ok(), reboots), expected, "error {code}");
+        }
     }
 
     #[test]

@@ -5,11 +5,14 @@
     reason = "the standard library lacks these calls, and this program has no dependencies"
 )]
 
-use std::ffi::{c_int, c_uint, c_ulong, c_void};
+use std::ffi::{CStr, c_char, c_int, c_uint, c_ulong, c_void};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::fs::OpenOptionsExt;
+
+pub(crate) const EIO: c_int = 5;
+pub(crate) const ENODATA: c_int = 61;
 
 const AF_NETLINK: c_int = 16;
 const SOCK_RAW: c_int = 3;
@@ -22,7 +25,7 @@ const RB_AUTOBOOT: c_int = 0x0123_4567;
 const TIOCSWINSZ: c_ulong = 0x5414;
 const TIOCGPTN: c_ulong = 0x8004_5430;
 
-// SAFETY: these are the declarations in sys/socket.h, sys/ioctl.h, sys/reboot.h, stdlib.h and unistd.h.
+// SAFETY: these are the declarations in sys/socket.h, sys/ioctl.h, sys/reboot.h, sys/xattr.h, stdlib.h and unistd.h.
 unsafe extern "C" {
     safe fn socket(domain: c_int, kind: c_int, protocol: c_int) -> c_int;
     safe fn reboot(command: c_int) -> c_int;
@@ -30,6 +33,7 @@ unsafe extern "C" {
     safe fn unlockpt(file: c_int) -> c_int;
     fn setsockopt(socket: c_int, level: c_int, name: c_int, value: *const c_void, bytes: c_uint) -> c_int;
     fn recv(socket: c_int, buffer: *mut c_void, bytes: usize, flags: c_int) -> isize;
+    fn fgetxattr(file: c_int, name: *const c_char, value: *mut c_void, bytes: usize) -> isize;
     fn ioctl(file: c_int, request: c_ulong, ...) -> c_int;
 }
 
@@ -58,6 +62,13 @@ pub(crate) fn receive_now(socket: &File, buffer: &mut [u8]) -> io::Result<usize>
 /// Syncs the file system that has this file.
 pub(crate) fn sync_file_system(file: &File) -> io::Result<()> {
     checked(syncfs(file.as_raw_fd())).map(drop)
+}
+
+/// Returns the size of an extended attribute.
+pub(crate) fn attribute_bytes(file: &File, name: &CStr) -> io::Result<usize> {
+    // SAFETY: the name ends with a zero, and the call writes nothing into a buffer of no bytes.
+    let count = unsafe { fgetxattr(file.as_raw_fd(), name.as_ptr(), std::ptr::null_mut(), 0) };
+    usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }
 
 /// Resets the machine without a sync. For root, this does not return.
