@@ -223,10 +223,16 @@ impl Checker {
 
     /// Records the longest gap since the fault was injected, and describes it if it exceeds the fault's bound.
     fn judge_gaps(&mut self, trial: &Trial, fault: &Fault) -> Option<String> {
-        let longest = |protocol: &Protocol| (*protocol, trial.gaps().longest(*protocol, Instant::now()));
+        let now = Instant::now();
+        let longest = |protocol: &Protocol| (*protocol, trial.gaps().longest(*protocol, now));
         let gaps: BTreeMap<_, _> = Protocol::of(&trial.bed).iter().map(longest).collect();
-        trial.bed.note(&format!("  longest gaps: {gaps:.2?}"));
-        let gap = gaps.into_values().max().unwrap();
+        for (protocol, gap) in &gaps {
+            let age = now.saturating_duration_since(gap.ended);
+            trial
+                .bed
+                .note(&format!("  longest gap of {protocol:?}: {:.2?}, until {age:.2?} ago", gap.length));
+        }
+        let gap = gaps.into_values().max().unwrap().length;
         let longest_ms = self.summary.longest_gap_ms.entry(fault.name).or_default();
         *longest_ms = gap.as_millis().max(*longest_ms);
         (gap > fault.gap_max)
