@@ -294,7 +294,11 @@ fn check(catalog: &Arc<Catalog>, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>)
         ReadError::Inconsistent { reason, .. } => {
             ImportError::Contradiction { snapshot: snapshot.id, reason }
         }
-        ReadError::Fault(fault) => fault.into(),
+        ReadError::Fault(fault) => {
+            // The pack must count as missing, so that it is received again.
+            quarantine_found(catalog, &fault);
+            fault.into()
+        }
         error => error.into(),
     })
 }

@@ -65,6 +65,33 @@ fn a_damaged_pack_is_forgotten_and_received_again_under_an_open_reader() {
     verify_good(&to);
 }
 
+/// Regression test: the damaged pack still counted as present, so each import failed until the next scrub.
+#[test]
+fn a_pack_that_fails_an_import_is_received_again() {
+    let source = tempfile::tempdir().unwrap();
+    let from = open(&source);
+    let content = regions(&[("ram", noise(1, 1 << 20))]);
+    let id = push(&from, "mail", &content).snapshot;
+    let manifests = from.manifests_for(id).unwrap();
+    let packs = from.packs_needed(id).unwrap();
+    let mut failures = 0;
+    for damaged in &packs {
+        let target = tempfile::tempdir().unwrap();
+        let to = open(&target);
+        for pack in &packs {
+            copy_pack(&from, &to, pack.id);
+        }
+        std::fs::write(pack_file(target.path(), damaged.id), noise(2, damaged.bytes as usize)).unwrap();
+        // An import reads only the packs that have a part of the index.
+        let Err(error) = to.import(&manifests) else { continue };
+        failures += 1;
+        assert_eq!(error.kind(), ErrorKind::Corrupt);
+        assert_eq!(replicate(&from, &to, id), 1);
+        assert_eq!(restore(&to, id), content);
+    }
+    assert!(failures > 0);
+}
+
 #[test]
 pub(crate) fn a_snapshot_arrives_complete_and_transfers_only_its_changes() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
