@@ -34,6 +34,8 @@ pub(crate) fn create(cluster: &Cluster, node: u8, programs: &Path) -> String {
 
 /// Increments the counter, and waits until `holder` has a snapshot that includes that. Returns the count.
 pub(crate) fn count_up_to(cluster: &Cluster, primary: u8, holder: usize) -> u64 {
+    // An increment that times out during a failover would still be counted later.
+    cluster.wait("a response", || cluster.ask(primary, "/peek"));
     let (count, _) = cluster.wait("a count", || cluster.ask(primary, "/count"));
     let running = || cluster.admin(primary.into(), "/v1/status").ok()?["services"][0]["running_seq"].as_u64();
     // The next snapshot may have started already.
