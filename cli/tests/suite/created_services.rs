@@ -2,6 +2,7 @@
 
 mod drain;
 mod first_boot;
+mod hooks;
 mod pins;
 
 use std::fs;

@@ -135,9 +135,8 @@ impl Instance {
         let Some(own) = node.config.own().filter(|_| !command.is_empty()) else { return };
         let cancel = self.cancel.child_token();
         let hook = Hook {
-            service: self.handle.name().clone(),
+            handle: self.handle.clone(),
             command,
-            target: self.handle.target(),
             cluster: node.cluster.clone(),
             own: own.clone(),
             events: node.events.clone(),

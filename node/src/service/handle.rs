@@ -33,6 +33,8 @@ pub(crate) struct ServiceHandle {
     newest: watch::Receiver<Option<NewestSnapshot>>,
     copies: Arc<Copies>,
     waiting: WaitingClients,
+    serving_node: watch::Receiver<Option<NodeId>>,
+    hook_failure: Arc<Mutex<Option<String>>>,
     leader: watch::Receiver<Option<Term>>,
     primary_clock: Arc<PrimaryClock>,
     vm_calls: Arc<Semaphore>,
@@ -54,6 +56,7 @@ pub(crate) struct Endpoints {
     pub(super) newest: watch::Sender<Option<NewestSnapshot>>,
     pub(super) copies: Arc<Copies>,
     pub(super) waiting: WaitingClients,
+    pub(super) serving_node: watch::Sender<Option<NodeId>>,
     pub(super) leader: watch::Sender<Option<Term>>,
     pub(super) handle: ServiceHandle,
 }
@@ -65,7 +68,10 @@ impl ServiceHandle {
         let (target, newest) = (watch::Sender::new(Target::Hold), watch::Sender::new(None));
         let (copies, waiting) = (Arc::<Copies>::default(), WaitingClients::default());
         let leader = watch::Sender::new(None);
+        let serving_node = watch::Sender::new(None);
         let handle = Self {
+            serving_node: serving_node.subscribe(),
+            hook_failure: Arc::default(),
             leader: leader.subscribe(),
             primary_clock: Arc::default(),
             vm_calls: Arc::new(Semaphore::new(VM_CALLS_MAX)),
@@ -78,7 +84,10 @@ impl ServiceHandle {
             copies: copies.clone(),
             waiting: waiting.clone(),
         };
-        (handle.clone(), Endpoints { inbox, sender, target, newest, copies, waiting, leader, handle })
+        (
+            handle.clone(),
+            Endpoints { inbox, sender, target, newest, copies, waiting, serving_node, leader, handle },
+        )
     }
 
     pub(crate) fn name(&self) -> &ServiceName {
@@ -93,6 +102,16 @@ impl ServiceHandle {
     /// The node to which this one sends clients.
     pub(crate) fn primary(&self) -> Option<NodeId> {
         self.target.borrow().upstream().map(|upstream| upstream.term.node)
+    }
+
+    /// The primary that serves clients, also while it makes them wait for an operator's command. It is never a copy.
+    pub(super) fn serving_node(&self) -> watch::Receiver<Option<NodeId>> {
+        self.serving_node.clone()
+    }
+
+    /// Why the last call of the service's hook has failed, if it has.
+    pub(super) fn hook_failure(&self) -> &Mutex<Option<String>> {
+        &self.hook_failure
     }
 
     /// Whether this node refuses clients, as it does while the service is stopped.

@@ -107,12 +107,11 @@ pub(super) fn application(service_health: &Sample, primary: &Primary) -> Vec<Con
         let what = format!("It fails its probe on {name}, but it still answers, or it has a new probe.");
         all.push(Concern::see_status(Impact::Impairment, what));
     }
+    if service_health.local.has(ProblemKind::Hook) {
+        let what = format!("Its hook fails on {name}, so its clients may not find it.");
+        all.push(Concern::see_status(Impact::Impairment, what));
+    }
     let service = &service_health.service;
-    let docker = |impact, what| {
-        let command = format!("snapctl exec {service} -- tail /run/docker.log");
-        Concern::new(impact, what, "If this lasts, read its log:").command(command)
-    };
-    let pending = |what: &str| Concern::new(Impact::Pending, what, "This should end by itself.");
     if service_health.is_unsynced {
         let what = "Its answers wait, because the guest has not synced its files.";
         let next = "This ends when the other nodes have its writes. If it lasts, read the guest's messages:";
@@ -127,6 +126,19 @@ pub(super) fn application(service_health: &Sample, primary: &Primary) -> Vec<Con
             "Start that server, and check that the primary may reach it. The containers wait for it.",
         ));
     }
+    all.extend(containers(service_health));
+    all
+}
+
+/// What does not work in the guest's Docker.
+fn containers(service_health: &Sample) -> Vec<Concern> {
+    let service = &service_health.service;
+    let docker = |impact, what| {
+        let command = format!("snapctl exec {service} -- tail /run/docker.log");
+        Concern::new(impact, what, "If this lasts, read its log:").command(command)
+    };
+    let pending = |what: &str| Concern::new(Impact::Pending, what, "This should end by itself.");
+    let mut all = Vec::new();
     match &service_health.docker {
         None => {}
         Some(Docker::Unasked) => all.push(pending("This node does not know its containers yet.")),
@@ -401,6 +413,7 @@ pub(super) fn notes(service_health: &Sample) -> Vec<Concern> {
             ProblemKind::Copy => {
                 fault("This node should run a copy of the service and does not.").detail(why)
             }
+            ProblemKind::StandbyHook => fault("The service's hook fails on this node.").detail(why),
             ProblemKind::Voter => fault("A voter does not keep up with the log.").detail(why),
             ProblemKind::Unhealthy if passes_there => {
                 fault("The last probe from this node failed.").detail(why)

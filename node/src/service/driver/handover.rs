@@ -211,7 +211,7 @@ impl Driver {
             departure.rounds.hurry(self.cx.now_ms());
             if !has_memory {
                 // A guest that has ignored the power button still has writes in its cache.
-                self.routing.send_to(Target::Hold);
+                self.routing.send_to(Target::Hold, None);
                 self.vm.signals().request_sync();
             }
         }
@@ -251,7 +251,7 @@ impl Driver {
         let Some(step) = departure.next(self.cx.now_ms(), &self.machine, vm) else { return };
         if matches!(step, Step::LastCheckpoint | Step::LastSnapshot) {
             // Clients wait from now on: this VM would process their requests and lose them.
-            self.routing.send_to(Target::Hold);
+            self.routing.send_to(Target::Hold, None);
         }
         match step {
             Step::Snapshot => self.save(false),

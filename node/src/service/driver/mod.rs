@@ -289,6 +289,7 @@ impl Driver {
             routing: Routing {
                 listen: parts.listen,
                 target: endpoints.target,
+                serving_node: endpoints.serving_node,
                 leader: endpoints.leader,
                 newest: endpoints.newest,
                 copies: endpoints.copies,
@@ -431,6 +432,18 @@ impl Driver {
         self.tick_panic();
         self.driller.tick(&self.cx, &self.machine, self.is_powered());
         self.tick_copier();
+        self.show_hook_failure();
+    }
+
+    fn show_hook_failure(&mut self) {
+        let failure = self.handle.hook_failure().lock().clone();
+        if self.machine.role() == Role::Server {
+            self.cx.problems.clear(&[ProblemKind::StandbyHook]);
+            self.cx.track(ProblemKind::Hook, failure);
+        } else {
+            self.cx.problems.clear(&[ProblemKind::Hook]);
+            self.cx.track(ProblemKind::StandbyHook, failure);
+        }
     }
 
     /// This node's term, if it serves clients, can take snapshots and is not handing over.

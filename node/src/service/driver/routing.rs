@@ -14,6 +14,7 @@ use crate::service::proxy::{Copies, WaitingClients};
 pub(super) struct Routing {
     pub(super) listen: Option<SocketAddr>,
     pub(super) target: watch::Sender<Target>,
+    pub(super) serving_node: watch::Sender<Option<NodeId>>,
     pub(super) leader: watch::Sender<Option<Term>>,
     pub(super) newest: watch::Sender<Option<NewestSnapshot>>,
     pub(super) copies: Arc<Copies>,
@@ -55,9 +56,18 @@ impl Routing {
         }
     }
 
-    /// Sends clients to `target`, unless the power state diverts them.
-    pub(super) fn send_to(&self, target: Target) {
-        update(&self.target, self.diversion.clone().unwrap_or(target));
+    /// Sends clients to `target`, unless the power state diverts them. If they must wait, `awaited` is the primary that
+    /// will serve them.
+    pub(super) fn send_to(&self, target: Target, awaited: Option<NodeId>) {
+        let target = self.diversion.clone().unwrap_or(target);
+        let serving_node = match target.upstream() {
+            Some(upstream) if upstream.is_copy() => None,
+            Some(upstream) => Some(upstream.term.node),
+            None if target == Target::Hold => awaited,
+            None => None,
+        };
+        update(&self.serving_node, serving_node);
+        update(&self.target, target);
     }
 
     /// Publishes the live primary and its newest snapshot.

@@ -221,6 +221,7 @@ impl Driver {
     pub(super) fn route_clients(&self, term: Option<Term>) {
         let own = self.cx.cluster.node_id();
         let target = self.routing.choose(&self.machine, own, term, self.local.ports.as_ref());
-        self.routing.send_to(self.admission.filter(target));
+        let awaited = if self.admission.admits() { term.map(|term| term.node) } else { None };
+        self.routing.send_to(self.admission.filter(target), awaited);
     }
 }

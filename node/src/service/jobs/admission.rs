@@ -73,11 +73,16 @@ impl Admission {
         self.closed.is_some() && self.kind == ServiceType::Prompt
     }
 
+    /// Whether new clients are passed to the primary.
+    pub(crate) const fn admits(&self) -> bool {
+        self.is_open() && !self.awaits_branch
+    }
+
     /// Returns `target` if clients are admitted, and otherwise what happens to them instead.
     pub(crate) fn filter(&self, target: Target) -> Target {
         match target {
             _ if self.refuses() => Target::Refuse,
-            target if self.is_open() && !self.awaits_branch => target,
+            target if self.admits() => target,
             _ => Target::Hold,
         }
     }

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use sustain_gossip::Cluster;
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::host::printable;
 use crate::config::NodeConfig;
 use crate::events::{EventLog, Happening};
 use crate::limits;
-use crate::service::commit::Target;
+use crate::service::handle::ServiceHandle;
 
 /// Where the service runs, as a node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,16 +28,6 @@ enum Location {
 }
 
 impl Location {
-    fn of(target: &Target) -> Self {
-        match target {
-            // A hook follows the primary, never a copy.
-            _ if target.upstream().is_some_and(|upstream| upstream.is_copy()) => Self::Nowhere,
-            Target::Local(..) => Self::Here,
-            Target::Remote(upstream) => Self::Elsewhere(upstream.term.node),
-            Target::Hold | Target::Refuse => Self::Nowhere,
-        }
-    }
-
     const fn argument(self) -> &'static str {
         match self {
             Self::Here => "here",
@@ -49,10 +39,9 @@ impl Location {
 
 /// The hook of a service.
 pub(crate) struct Hook {
-    pub(crate) service: ServiceName,
+    pub(crate) handle: ServiceHandle,
     /// The program and its first arguments.
     pub(crate) command: Vec<String>,
-    pub(crate) target: watch::Receiver<Target>,
     pub(crate) cluster: Cluster,
     /// This node.
     pub(crate) own: NodeConfig,
@@ -61,28 +50,41 @@ pub(crate) struct Hook {
 }
 
 impl Hook {
-    /// Runs the program whenever the location or its address changes. On the primary it also runs periodically,
-    /// because clients may have learned another address during a partition.
-    pub(crate) async fn run(mut self) {
-        let cancel = self.cancel.clone();
+    /// Runs the program whenever the location or its address changes, and repeats a call that has failed. On the
+    /// primary it also runs periodically, because clients may have learned another address during a partition.
+    pub(crate) async fn run(self) {
+        let mut serving_node = self.handle.serving_node();
         let mut last = None;
-        let mut last_address = None;
+        let mut has_failed = false;
         loop {
-            let location = Location::of(&self.target.borrow_and_update());
+            let location = self.location_of(*serving_node.borrow_and_update());
             let address = self.address_of(location);
-            if last != Some(location) || last_address != address || location == Location::Here {
-                self.invoke(location, address).await;
-                last_address = address;
-                last = Some(location);
+            if has_failed || last != Some((location, address)) || location == Location::Here {
+                let failure = self.invoke(location, address).await.err();
+                has_failed = failure.is_some();
+                *self.handle.hook_failure().lock() = failure;
+                last = Some((location, address));
             }
             tokio::select! {
-                () = cancel.cancelled() => break,
-                changed = self.target.changed() => if changed.is_err() { break },
-                () = tokio::time::sleep(limits::HOOK_AGAIN), if location != Location::Nowhere => {}
+                () = self.cancel.cancelled() => break,
+                changed = serving_node.changed() => if changed.is_err() { break },
+                () = tokio::time::sleep(limits::HOOK_AGAIN) => {}
             }
         }
-        if last == Some(Location::Here) {
-            self.invoke(Location::Nowhere, None).await;
+        if matches!(last, Some((Location::Here, _)))
+            && let Err(what) = self.invoke(Location::Nowhere, None).await
+        {
+            self.events.add(Happening::Problem { service: Some(self.handle.name().clone()), what });
+        }
+        // The service may go on with another hook, or with none.
+        *self.handle.hook_failure().lock() = None;
+    }
+
+    fn location_of(&self, serving_node: Option<NodeId>) -> Location {
+        match serving_node {
+            Some(node) if node == self.cluster.node_id() => Location::Here,
+            Some(node) => Location::Elsewhere(node),
+            None => Location::Nowhere,
         }
     }
 
@@ -95,8 +97,8 @@ impl Hook {
     }
 
     /// Runs the program to completion, so that invocations never overlap.
-    async fn invoke(&self, location: Location, address: Option<IpAddr>) {
-        let Some((program, arguments)) = self.command.split_first() else { return };
+    async fn invoke(&self, location: Location, address: Option<IpAddr>) -> Result<(), String> {
+        let Some((program, arguments)) = self.command.split_first() else { return Ok(()) };
         let peers = self.cluster.peers();
         let name = match location {
             Location::Here => self.own.name.clone(),
@@ -109,12 +111,12 @@ impl Hook {
         let address = address.map_or_else(String::new, |address| address.to_string());
         let mut command = Command::new(program);
         command.args(arguments).arg(location.argument());
-        command.env("SUSTAIN_SERVICE", self.service.as_str());
+        command.env("SUSTAIN_SERVICE", self.handle.name().as_str());
         command.env("SUSTAIN_SERVER", name).env("SUSTAIN_SERVER_ADDRESS", address);
-        let Err(why) = run_hook(command, None, limits::HOOK_PATIENCE).await else { return };
-        let what = format!("the hook {program} failed for `{}`: {why}", location.argument());
-        tracing::warn!(service = %self.service, "{what}");
-        self.events.add(Happening::Problem { service: Some(self.service.clone()), what });
+        let outcome = run_hook(command, None, limits::HOOK_PATIENCE).await;
+        outcome.map_err(|why| {
+            printable(&format!("the hook {program} failed for `{}`: {why}", location.argument()))
+        })
     }
 }
 

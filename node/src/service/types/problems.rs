@@ -19,6 +19,8 @@ pub(crate) enum ProblemKind {
     Drill,
     /// This node should run a copy and does not.
     Copy,
+    /// The last call of the hook failed, and this node is not the primary.
+    StandbyHook,
     /// There is no primary, and this node cannot elect one.
     NoPrimary,
     /// The VM exited, and no other has started.
@@ -39,6 +41,8 @@ pub(crate) enum ProblemKind {
     Admission,
     /// The service fails its probe, but the guest answers, or the probe is new and may be wrong.
     Probe,
+    /// The last call of the hook failed on this node, which is the primary.
+    Hook,
     /// A container or Docker itself does not work.
     Containers,
     /// The guest answers neither its probe nor its clients.

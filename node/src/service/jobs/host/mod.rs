@@ -46,7 +46,7 @@ const SHORTAGE_SHOWN_MS: u64 = 10_000;
 const SHORTAGE_LEFT_MS: u64 = 30_000;
 
 /// The primary's problems that every node shows.
-const SHARED: [ProblemKind; 9] = [
+const SHARED: [ProblemKind; 10] = [
     ProblemKind::LanLink,
     ProblemKind::Power,
     ProblemKind::Space,
@@ -56,6 +56,7 @@ const SHARED: [ProblemKind; 9] = [
     ProblemKind::Voter,
     ProblemKind::Lag,
     ProblemKind::Containers,
+    ProblemKind::Hook,
 ];
 
 /// The state of this host.
