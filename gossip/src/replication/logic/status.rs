@@ -53,7 +53,8 @@ pub struct StorageSummary {
     pub fragment_bytes: u64,
     /// Wanted parts that are not synced, excluding unavailable ones.
     pub missing_parts: usize,
-    /// For each service, the wanted parts that no peer has supplied for a long time.
+    /// For each service, the wanted parts that no peer has supplied for a long time. The last packs of a
+    /// primary that has failed and been replaced do not count.
     pub given_by_nobody: BTreeMap<ServiceName, usize>,
 }
 
@@ -234,13 +235,26 @@ impl Replicator {
             unavailable.extend(affected.filter(|wanted| self.missing.contains(wanted)));
         }
         let mut given_by_nobody: BTreeMap<ServiceName, usize> = BTreeMap::new();
-        for branch in unavailable.iter().filter_map(|part| self.listing.branches(&part.pack).first().copied())
-        {
+        let expected = unavailable.iter().filter(|part| !self.is_left_behind(&part.pack));
+        for branch in expected.filter_map(|part| self.listing.branches(&part.pack).first().copied()) {
             *given_by_nobody.entry(branch.service.clone()).or_default() += 1;
         }
         let [pack_bytes, fragment_bytes] = self.inventory.totals();
         let missing_parts = self.missing.len() - unavailable.len();
         StorageSummary { pack_bytes, fragment_bytes, missing_parts, given_by_nobody }
+    }
+
+    /// Whether a pack had not spread when its primary failed, and no successor lists it. A failover usually leaves such
+    /// packs behind, and does not depend on them.
+    fn is_left_behind(&self, pack: &PackId) -> bool {
+        self.listing.mentions(pack).all(|(mention, pack)| {
+            let branch = &mention.branch;
+            let has_successor =
+                self.branches.of(&branch.service).any(|other| other.version.term > branch.term);
+            has_successor
+                && !self.membership.is_alive(&branch.term.node)
+                && pack.added > self.spread_to(branch)
+        })
     }
 
     /// The snapshots of one of this node's branches that must stay listed however many follow them: the newest durable

@@ -58,6 +58,30 @@ fn unavailable_parts_do_not_count_as_pending() {
     assert_eq!(missing(&node), (1, Some(1)));
 }
 
+/// Regression: after a clean failover, the status said that no node supplied some of the service's data.
+#[test]
+fn the_last_packs_of_a_replaced_primary_are_not_reported_as_unavailable() {
+    let mut node = Node::in_cluster(3, 5, ReplicatorConfig::default());
+    let (failed, next) = (term(1, 9), term(2, 1));
+    let last = vec![entry(failed, 1, 100, vec![pack(1), pack(2)])];
+    node.offer_catalog(1, &Node::new(9, ReplicatorConfig::default()).retain(failed, 1, last), |_| {});
+    node.wait(200_000);
+    let unavailable = |node: &Node| node.replicator.stock().given_by_nobody.get(&service()).copied();
+    assert_eq!(unavailable(&node), Some(2), "no other node has taken over");
+
+    let mut successor = Node::new(1, ReplicatorConfig::default());
+    let mut entries = vec![entry(next, 1, 100, vec![pack(AVAILABLE_PACK)])];
+    node.offer_catalog(1, &successor.retain(next, 1, entries.clone()), |_| {});
+    node.wait(200_000);
+    assert!(node.replicator.catalog_of_line(&branch(1, 9)).is_some());
+    assert_eq!(unavailable(&node), None);
+
+    entries.push(entry(next, 2, 100, vec![pack(2)]));
+    node.offer_catalog(1, &successor.retain(next, 1, entries), |_| {});
+    node.wait(200_000);
+    assert_eq!(unavailable(&node), Some(1), "the successor needs one of them");
+}
+
 /// Regression: a lost request waited for the full transfer timeout. After a few such losses along a fragment's tree,
 /// a neighbourhood had six of seven fragments for over 25 s.
 #[test]
