@@ -23,6 +23,37 @@ tests:
           - exp_labels: {job: sustain, service: mail, severity: critical}
             exp_annotations: {summary: "mail serves no clients. The status page gives the cause."}
 
+  - name: one PC fails, then the other, and then the witness
+    interval: 1m
+    input_series:
+      - series: up{job="sustain", instance="a"}
+        values: 1x2 0x27
+      - series: up{job="sustain", instance="b"}
+        values: 1x10 0x19
+      - series: up{job="sustain", instance="witness"}
+        values: 1x20 0x9
+      - series: sustain_service_safety{job="sustain", instance="b", service="mail", state="at-risk"}
+        values: 1x10 stale
+    alert_rule_test:
+      - {eval_time: 10m, alertname: SustainClusterDown, exp_alerts: []}
+      - eval_time: 14m
+        alertname: SustainClusterDown
+        exp_alerts: &cluster_down
+          - exp_labels: {job: sustain, severity: critical}
+            exp_annotations: {summary: "No node that can run a service answers. Check their power and the network."}
+      - {eval_time: 22m, alertname: SustainClusterDown, exp_alerts: *cluster_down}
+
+  - name: a cluster without services is down only if no node answers
+    interval: 1m
+    input_series:
+      - series: up{job="sustain", instance="a"}
+        values: 0x20
+      - series: up{job="sustain", instance="b"}
+        values: 1x10 0x9
+    alert_rule_test:
+      - {eval_time: 10m, alertname: SustainClusterDown, exp_alerts: []}
+      - {eval_time: 14m, alertname: SustainClusterDown, exp_alerts: *cluster_down}
+
   - name: a partition, and the conflict that it leaves
     interval: 1m
     input_series:

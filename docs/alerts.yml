@@ -11,6 +11,18 @@ groups:
         annotations:
           summary: "{{ $labels.service }} serves no clients. The status page gives the cause."
 
+      - alert: SustainClusterDown
+        # No node answers, or only nodes that run none of the services, such as a witness.
+        expr: >
+          max by (job) (up{job="sustain"}) == 0
+          or (min by (job) (up{job="sustain"}) == 0
+            and on (job) last_over_time(sustain_service_safety[7d])
+            unless on (job) sustain_service_safety)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node that can run a service answers. Check their power and the network."
+
       - alert: SustainServiceAtRisk
         expr: max by (job, service) (sustain_service_safety{state="at-risk"}) == 1
         for: 2m

@@ -15,6 +15,12 @@ echo "$SUSTAIN_EVENT $SUSTAIN_NODE $SUSTAIN_SERVICE $SUSTAIN_PRIMARY $SUSTAIN_RE
 [ "$SUSTAIN_NODE" != node-3 ] || { echo "no mail server" >&2; exit 1; }
 "#;
 
+fn record_notifications(cluster: &Cluster, node: u8) {
+    let file = cluster.config(node.into()).with_file_name("notified").display().to_string();
+    let notify = toml::Value::from(vec!["sh", "-c", NOTIFY, "sh", &file]);
+    edit_config(cluster, node.into(), |text| format!("notify = {notify}\n{text}"));
+}
+
 /// The variables and the input of a node's complete notifications.
 fn received(cluster: &Cluster, node: usize) -> Vec<(String, Value)> {
     let text = std::fs::read_to_string(cluster.config(node).with_file_name("notified")).unwrap_or_default();
@@ -39,9 +45,7 @@ fn a_partition_notifies_of_failover_lost_protection_conflict_and_recovery() {
     add_to(&cluster, PROGRAM.as_ref(), &example(&bench), &[]);
     enable_http(&cluster);
     for node in 0..3 {
-        let file = cluster.config(node.into()).with_file_name("notified").display().to_string();
-        let notify = toml::Value::from(vec!["sh", "-c", NOTIFY, "sh", &file]);
-        edit_config(&cluster, node.into(), |text| format!("notify = {notify}\n{text}"));
+        record_notifications(&cluster, node);
         cluster.spawn(node);
     }
     assert_eq!(cluster.server(None), 0);
@@ -84,4 +88,31 @@ fn a_partition_notifies_of_failover_lost_protection_conflict_and_recovery() {
     }
     let log = cluster.log(2);
     assert!(log.contains("failed for `failover`: exit status: 1; stderr: no mail server"), "{log}");
+}
+
+#[test]
+fn a_witness_says_when_both_pcs_are_gone_and_when_one_is_back() {
+    let mut cluster = Cluster::start(2, &[]);
+    let witness = cluster.join_node(0, &["--witness"]);
+    record_notifications(&cluster, witness);
+    cluster.spawn(witness);
+    cluster.wait_for_peers(witness.into());
+    // It reports promptly only once it has sampled a reachable PC.
+    cluster.kill(0);
+    cluster.wait_for_peers(witness.into());
+    cluster.kill(1);
+
+    let nth = |cluster: &Cluster, number: usize| {
+        cluster.wait("a notification", || received(cluster, witness.into()).into_iter().nth(number))
+    };
+    let (variables, alone) = nth(&cluster, 0);
+    assert_eq!(variables, "alone node-3   1");
+    assert!(
+        alone["message"].as_str().unwrap().starts_with("node-3 cannot reach node-1 and node-2."),
+        "{alone}"
+    );
+    cluster.spawn(1);
+    let (variables, reconnected) = nth(&cluster, 1);
+    assert_eq!(variables, "reconnected node-3   1");
+    assert_eq!(reconnected["message"], "node-3 reaches node-2 again.");
 }

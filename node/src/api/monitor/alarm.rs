@@ -1,4 +1,4 @@
-//! Logic: decides which changes of a service deserve a notification.
+//! Logic: decides which changes deserve a notification. These are those of a service:
 //!
 //! ```text
 //!                 unprotected for LOST_MS
@@ -34,6 +34,8 @@ pub(crate) enum Alarm {
     Down,
     ProtectionRestored,
     ArchiveStale,
+    Alone,
+    Reconnected,
 }
 
 impl From<Alarm> for &'static str {
@@ -46,6 +48,8 @@ impl From<Alarm> for &'static str {
             Alarm::Down => "down",
             Alarm::ProtectionRestored => "protection-restored",
             Alarm::ArchiveStale => "archive-stale",
+            Alarm::Alone => "alone",
+            Alarm::Reconnected => "reconnected",
         }
     }
 }
@@ -95,7 +99,8 @@ impl Alarms {
         conflicts: usize,
         concerns: &[Concern],
     ) -> Vec<Alarm> {
-        let mut due = Vec::from_iter(self.protection(now_ms, safety));
+        let is_pending = concerns.iter().any(|concern| concern.impact == Impact::Pending);
+        let mut due = Vec::from_iter(self.protection(now_ms, safety, is_pending));
         let has_news = safety == Safety::AtRisk && self.has_new_cause(now_ms, concerns);
         if has_news && due.is_empty() && self.raised == Some(Alarm::ProtectionLost) {
             due.push(Alarm::ProtectionLost);
@@ -108,6 +113,11 @@ impl Alarms {
             self.conflicts_reported = conflicts;
         }
         due
+    }
+
+    /// Keeps the time until now from counting as unprotected.
+    pub(super) fn postpone(&mut self) {
+        self.is_protected = Steady::default();
     }
 
     /// Records the causes, and returns whether one has lasted that began after the last notification.
@@ -125,7 +135,8 @@ impl Alarms {
         self.causes.values().any(|since_ms| *since_ms > self.raised_ms && now_ms >= since_ms + LOST_MS)
     }
 
-    fn protection(&mut self, now_ms: u64, safety: Safety) -> Option<Alarm> {
+    /// A start `is_pending` if it only waits for the guest or a health check, which fail after a time of their own.
+    fn protection(&mut self, now_ms: u64, safety: Safety, is_pending: bool) -> Option<Alarm> {
         let for_ms = self.is_protected.update(now_ms, safety.is_protected());
         let is_starting = safety == Safety::Starting || !self.has_been_protected;
         let troubled_ms = self.is_troubled.update(now_ms, !safety.is_protected() && !is_starting);
@@ -134,7 +145,7 @@ impl Alarms {
             self.has_been_protected = true;
             return self.raised.take_if(|_| for_ms >= RESTORED_MS).map(|_| Alarm::ProtectionRestored);
         }
-        if safety == Safety::Starting && self.raised.is_some() {
+        if safety == Safety::Starting && (is_pending || self.raised.is_some()) {
             return None;
         }
         let alarm = if safety == Safety::AtRisk { Alarm::ProtectionLost } else { Alarm::Down };
@@ -142,6 +153,34 @@ impl Alarms {
         let is_steady = same_ms >= RESTORED_MS || (self.raised.is_none() && for_ms >= 2 * LOST_MS);
         let is_due = is_steady && (for_ms >= STARTING_MS || !is_starting && troubled_ms >= LOST_MS);
         (is_due && self.raised.replace(alarm) != Some(alarm)).then_some(alarm)
+    }
+}
+
+/// The notifications of a node that has no service to report on, such as a witness.
+#[derive(Debug, Default)]
+pub(super) struct Isolation {
+    has_been_connected: bool,
+    is_alone: Steady<bool>,
+    is_raised: bool,
+}
+
+impl Isolation {
+    /// A node `is_alone` if it reaches none of the nodes that can run services.
+    pub(super) fn update(&mut self, now_ms: u64, is_alone: bool) -> Option<Alarm> {
+        let for_ms = self.is_alone.update(now_ms, is_alone);
+        self.has_been_connected |= !is_alone;
+        let (alarm, delay_ms) = if !is_alone {
+            (Alarm::Reconnected, RESTORED_MS)
+        } else if self.has_been_connected {
+            (Alarm::Alone, LOST_MS)
+        } else {
+            (Alarm::Alone, STARTING_MS)
+        };
+        if self.is_raised == is_alone || for_ms < delay_ms {
+            return None;
+        }
+        self.is_raised = is_alone;
+        Some(alarm)
     }
 }
 
@@ -184,6 +223,17 @@ mod tests {
             alarms(&states),
             [(20, Alarm::ProtectionLost), (63, Alarm::Down), (104, Alarm::ProtectionRestored)]
         );
+    }
+
+    #[test]
+    fn a_node_that_stays_alone_says_so_once_and_later_after_its_own_start() {
+        let mut isolation = Isolation::default();
+        let states = [(true, 400), (false, 20), (true, 9), (false, 11), (true, 60), (false, 2), (true, 60)];
+        let seconds = states.into_iter().flat_map(|(is_alone, seconds)| vec![is_alone; seconds]).zip(0..);
+        let due: Vec<_> = seconds
+            .filter_map(|(is_alone, at)| Some((at, isolation.update(at * 1_000, is_alone)?)))
+            .collect();
+        assert_eq!(due, [(300, Alarm::Alone), (403, Alarm::Reconnected), (450, Alarm::Alone)]);
     }
 
     #[test]

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 
-use super::alarm::{Alarm, Alarms};
-use super::concern::Finding;
+use super::alarm::{Alarm, Alarms, Isolation};
+use super::concern::{Finding, Impact, listed};
 use super::cost::CostMeter;
 use super::history::{History, Point};
 use super::restore_points::RestorePoints;
@@ -18,6 +18,7 @@ use super::transfers::Transfer;
 use super::verdict::{Assessment, Safety, Verdict, assess, losses};
 use crate::clock::duration;
 use crate::events::{Notice, NoticeKind};
+use crate::service::application::Docker;
 use crate::service::service_health::{StandbyHealth, Takeover};
 
 /// How long a service's last sample stands in for a missing one.
@@ -30,7 +31,7 @@ pub(super) struct Now {
     pub(super) wall_ms: u64,
 }
 
-/// The facts that the `notify` program receives about a service.
+/// The facts that the `notify` program receives.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Notification {
     pub(crate) event: Alarm,
@@ -42,8 +43,18 @@ pub(crate) struct Notification {
     pub(crate) primary: Option<String>,
     pub(crate) previous_primary: Option<String>,
     pub(crate) outage_ms: Option<u64>,
+    /// None if the event concerns the node.
     #[serde(flatten)]
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: Option<Verdict>,
+}
+
+/// Another member of the cluster.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) is_reachable: bool,
+    /// Whether it lacks the cluster's secret, and so runs no service.
+    pub(super) is_restricted: bool,
 }
 
 /// An unplanned change of a service's primary, as one node saw it.
@@ -76,6 +87,9 @@ pub(crate) struct Tracked {
     last_primary: Option<String>,
     alarms: Alarms,
     is_archive_stale: bool,
+    has_had_containers: bool,
+    /// Whether the guest is booting, receives its application, or has no durable snapshot yet.
+    is_starting: bool,
 }
 
 #[derive(Debug, Default)]
@@ -88,6 +102,7 @@ pub(crate) struct Board {
     pub(crate) stored: Vec<ServiceName>,
     pub(crate) transfers: Vec<Transfer>,
     pub(crate) restore_points: RestorePoints,
+    isolation: Isolation,
 }
 
 impl Board {
@@ -105,6 +120,7 @@ impl Board {
                 now.monotonic_ms,
                 sent_bytes,
                 tracked.service_health.as_ref().and_then(|it| it.log),
+                tracked.is_starting,
             );
         }
     }
@@ -146,6 +162,35 @@ impl Board {
         due
     }
 
+    /// Takes the other members, and returns the notification if a node without services has lost or regained all
+    /// nodes that can run them. Any other node reports its services instead.
+    pub(super) fn update_members(&mut self, now: Now, own: &str, members: &[Member]) -> Option<Notification> {
+        let hosts: Vec<&Member> = members.iter().filter(|member| !member.is_restricted).collect();
+        let reachable: Vec<&str> =
+            hosts.iter().filter(|it| it.is_reachable).map(|it| it.name.as_str()).collect();
+        let is_alone = self.services.is_empty() && !hosts.is_empty() && reachable.is_empty();
+        let event = self.isolation.update(now.monotonic_ms, is_alone)?;
+        let message = if is_alone {
+            let names = listed(&hosts.iter().map(|it| it.name.as_str()).collect::<Vec<_>>())?;
+            format!(
+                "{own} cannot reach {names}. Unless only its own network has failed, all services are down."
+            )
+        } else {
+            format!("{own} reaches {} again.", listed(&reachable)?)
+        };
+        let mut restricted = members.iter().filter(|member| member.is_restricted && member.is_reachable);
+        Some(Notification {
+            event,
+            time_ms: now.wall_ms,
+            message,
+            is_reporter: restricted.all(|member| own < member.name.as_str()),
+            primary: None,
+            previous_primary: None,
+            outage_ms: None,
+            verdict: None,
+        })
+    }
+
     /// Takes a sample of every service, which is none if its task did not answer, and forgets all other services.
     pub(super) fn update(
         &mut self,
@@ -168,6 +213,8 @@ impl Board {
                 last_primary: None,
                 alarms: Alarms::default(),
                 is_archive_stale: false,
+                has_had_containers: false,
+                is_starting: true,
             });
             if service_health.is_some() {
                 tracked.answered_ms = now.monotonic_ms;
@@ -215,9 +262,26 @@ impl Tracked {
         }
         let conflicts =
             self.service_health.as_ref().map_or(0, |service_health| service_health.conflicts.len());
+        let awaits_application = self.awaits_application();
+        if awaits_application {
+            self.alarms.postpone();
+        }
+        self.is_starting = awaits_application
+            || self.verdict.safety == Safety::Starting
+            || concerns.iter().any(|concern| concern.impact == Impact::Pending)
+            || self.service_health.as_ref().is_none_or(|sample| sample.replication.durable.is_none());
         let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts, &concerns);
         due.extend(alarms.into_iter().map(|alarm| self.notification(now, own, alarm)));
         due
+    }
+
+    /// Whether the service is being created, and its data is still being uploaded. An appliance that tells its age also
+    /// lists the containers that it misses.
+    fn awaits_application(&mut self) -> bool {
+        let docker = self.service_health.as_ref().and_then(|sample| sample.docker.as_ref());
+        let Some(Docker::Lists { containers, appliance_built_ms: Some(_) }) = docker else { return false };
+        self.has_had_containers |= !containers.is_empty();
+        !self.has_had_containers
     }
 
     /// The measurement begins after the service's first snapshot, which holds its whole disk.
@@ -293,7 +357,7 @@ impl Tracked {
             primary: primary.map(|primary| primary.name.clone()),
             previous_primary: None,
             outage_ms: None,
-            verdict: self.verdict.clone(),
+            verdict: Some(self.verdict.clone()),
         }
     }
 }

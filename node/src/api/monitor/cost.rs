@@ -80,6 +80,7 @@ struct Reading {
     time_ms: u64,
     node_sent_bytes: u64,
     log: LogTotals,
+    is_starting: bool,
 }
 
 /// The readings of the last minute, oldest first.
@@ -87,11 +88,18 @@ struct Reading {
 pub(super) struct CostMeter(VecDeque<Reading>);
 
 impl CostMeter {
-    /// Adds a reading. Without a log that this node leads, the measurement begins anew.
-    pub(super) fn advance(&mut self, now_ms: u64, node_sent_bytes: u64, log: Option<LogTotals>) {
+    /// Adds a reading. Without a log that this node leads, the measurement begins anew. What the service costs while it
+    /// `is_starting` gives no advice.
+    pub(super) fn advance(
+        &mut self,
+        now_ms: u64,
+        node_sent_bytes: u64,
+        log: Option<LogTotals>,
+        is_starting: bool,
+    ) {
         let Some(log) = log else { return self.0.clear() };
         self.0.retain(|reading| reading.time_ms + WINDOW_MS >= now_ms);
-        self.0.push_back(Reading { time_ms: now_ms, node_sent_bytes, log });
+        self.0.push_back(Reading { time_ms: now_ms, node_sent_bytes, log, is_starting });
     }
 
     /// The cost, once there are two readings. It has advice only if the service `may_use_disk_mode` instead.
@@ -107,7 +115,9 @@ impl CostMeter {
         let is_high = (waits >= ADVISED_WAITS_MIN && added_delay_ms >= Some(DELAY_MS_HIGH))
             || held_percent >= HELD_PERCENT_HIGH
             || growth(|it| it.log.checkpoint_bytes) / window_ms >= BYTES_PER_MS_HIGH;
-        let advice = (is_high && may_use_disk_mode && window_ms >= ADVISED_WINDOW_MS_MIN).then(|| {
+        let is_typical =
+            window_ms >= ADVISED_WINDOW_MS_MIN && !self.0.iter().any(|reading| reading.is_starting);
+        let advice = (is_high && may_use_disk_mode && is_typical).then(|| {
             format!(
                 "Synchronous mode is expensive here. Disk mode replicates no memory, but a failover then reboots \
                  the guest, ends its connections and loses what it had not synced. To switch, run \
@@ -134,9 +144,9 @@ mod tests {
         let low = LogTotals { waits: 10, wait_ms: 130, held_ms: 3_000, checkpoint_bytes: 1 << 20 };
         let measured = |log| {
             let mut meter = CostMeter::default();
-            meter.advance(0, 0, Some(LogTotals::default()));
+            meter.advance(0, 0, Some(LogTotals::default()), false);
             assert_eq!(meter.cost(&name, true), None);
-            meter.advance(30_000, 1 << 30, Some(log));
+            meter.advance(30_000, 1 << 30, Some(log), false);
             meter
         };
         let cost = measured(low).cost(&name, true).unwrap();
@@ -151,7 +161,7 @@ mod tests {
             let mut meter = measured(high);
             assert!(meter.cost(&name, true).unwrap().advice.unwrap().contains("set db --durability disk"));
             assert_eq!(meter.cost(&name, false).unwrap().advice, None);
-            meter.advance(70_000, 1 << 30, Some(high));
+            meter.advance(70_000, 1 << 30, Some(high), false);
             assert_eq!(meter.cost(&name, true).unwrap().advice, None);
         }
     }

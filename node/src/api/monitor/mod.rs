@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::board::Failover;
 pub(crate) use self::board::{Board, Notification, Tracked};
-use self::board::{Now, STALE_MS};
+use self::board::{Member, Now, STALE_MS};
 use self::concern::Concern;
 pub use self::concern::Finding;
 pub(crate) use self::key_concerns::key_concerns;
@@ -147,6 +147,7 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
         ticks.tick().await;
         let (samples, events) = (sample(state).await, state.events.after(last_event));
         let now = Now { monotonic_ms: clock.now_ms(), wall_ms: clock::wall_ms() };
+        let members = members(state);
         let Sampled { board, at } = &mut *state.monitor.sampled.lock();
         for event in events {
             last_event = event.number;
@@ -162,12 +163,28 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
             }
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
+        if let Some(due) = board.update_members(now, &state.config.name, &members) {
+            queue.push(due);
+        }
         board.measure_costs(now, state.cluster.sent_bytes());
         for due in board.update_archives(now, state.cluster.node_id(), &state.archiver.stale()) {
             queue.push(due);
         }
         *at = Some(Instant::now());
     }
+}
+
+/// Lists the other members by name.
+fn members(state: &AdminState) -> Vec<Member> {
+    let mut members: Vec<Member> = (state.cluster.peers().into_iter())
+        .map(|status| Member {
+            name: status.peer.name,
+            is_reachable: status.reachable,
+            is_restricted: status.granted_ports.is_some(),
+        })
+        .collect();
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    members
 }
 
 /// Tracks what `snapctl status --check` reports besides the services, and the restore points, for the status page.

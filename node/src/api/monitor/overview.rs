@@ -94,7 +94,10 @@ pub(crate) fn cost(state: &AdminState, tracked: &Tracked) -> Option<Cost> {
     let settings = state.settings_of(service)?;
     let machine = machine_of(&settings);
     let has_disk = machine.disk.is_some() || machine.disk_bytes.is_some();
-    tracked.costs.cost(service, has_disk && settings.is_created && settings.durability.logs_memory())
+    let has_peers = tracked.service_health.as_ref().is_some_and(|sample| sample.members > 1);
+    tracked
+        .costs
+        .cost(service, has_disk && has_peers && settings.is_created && settings.durability.logs_memory())
 }
 
 /// Lists the TCP ports of a service, and then its UDP ports.

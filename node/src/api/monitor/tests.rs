@@ -499,6 +499,76 @@ fn a_container_that_stays_sick_hides_no_later_fault() {
     }
 }
 
+/// The notifications for states that each last some seconds.
+fn notified(states: &[(&ServiceHealth, u64)]) -> Vec<Alarm> {
+    let mut board = Board::default();
+    let seconds = states.iter().flat_map(|(state, seconds)| (0..*seconds).map(|_| *state)).zip(0..);
+    let due = seconds.flat_map(|(state, at)| sample(&mut board, at * 1_000, Some(state.clone())));
+    due.map(|notification| notification.event).collect()
+}
+
+fn with_recent_appliance(containers: &str) -> ServiceHealth {
+    compose(&format!("working\n{containers}\nbuilt 1800000000\n"))
+}
+
+#[test]
+fn a_slow_upload_or_health_check_is_no_outage() {
+    let empty = with_recent_appliance("[]");
+    let db = |state| with_recent_appliance(&format!(r#"[{{"name":"db","state":"{state}"}}]"#));
+    assert_eq!(notified(&[(&empty, 3_600), (&db("created"), 60), (&db("healthy"), 60)]), []);
+    assert_eq!(notified(&[(&db("starting"), 900), (&db("healthy"), 60)]), []);
+    assert_eq!(notified(&[(&empty, 3_600), (&db("failed"), 400)]), [Alarm::Down]);
+    assert_eq!(notified(&[(&db("healthy"), 60), (&empty, 60)]), [Alarm::Down]);
+    assert_eq!(notified(&[(&compose("working\n[]\n"), 400)]), [Alarm::Down]);
+    let (starting, failed) = (db("starting"), db("failed"));
+    assert_eq!(notified(&[(&starting, 5), (&failed, 2)].repeat(60)), [Alarm::Down], "a crash loop");
+}
+
+#[test]
+fn what_a_creation_costs_gives_no_advice() {
+    let mut board = Board::default();
+    let service: ServiceName = "mail".parse().unwrap();
+    let mut second = 0;
+    let mut is_advised_after = |service_health: ServiceHealth, seconds| {
+        for _ in 0..seconds {
+            second += 1;
+            let mut log = cost::LogTotals::default();
+            log.checkpoint_bytes = second << 24;
+            let sample = Sample { log: Some(log), ..service_health.clone().into() };
+            let now = Now { monotonic_ms: second * 1_000, wall_ms: 0 };
+            board.update(now, id(1), [(service.clone(), Some(sample))].into());
+            board.measure_costs(now, 0);
+        }
+        board.services[&service].costs.cost(&service, true).unwrap().advice.is_some()
+    };
+    assert!(!is_advised_after(ServiceHealth { replication: Replication::default(), ..healthy(3, 1) }, 90));
+    assert!(!is_advised_after(with_recent_appliance("[]"), 90));
+    assert!(!is_advised_after(containers("healthy", "starting"), 90));
+    assert!(!is_advised_after(containers("healthy", "healthy"), 30));
+    assert!(is_advised_after(containers("healthy", "healthy"), 40));
+}
+
+#[test]
+fn of_the_nodes_without_services_the_first_reports_that_the_others_are_gone() {
+    let reported = |own: &str, service_health: Option<ServiceHealth>| {
+        let mut board = Board::default();
+        if service_health.is_some() {
+            sample(&mut board, 0, service_health);
+        }
+        let due = (0..60).filter_map(|second| {
+            let members = [
+                Member { name: "attic".to_owned(), is_reachable: second < 5, is_restricted: false },
+                Member { name: "nas".to_owned(), is_reachable: true, is_restricted: true },
+            ];
+            board.update_members(Now { monotonic_ms: second * 1_000, wall_ms: 0 }, own, &members)
+        });
+        due.map(|it| (it.event, it.is_reporter)).collect::<Vec<_>>()
+    };
+    assert_eq!(reported("box", None), [(Alarm::Alone, true)]);
+    assert_eq!(reported("pi", None), [(Alarm::Alone, false)]);
+    assert_eq!(reported("cellar", Some(healthy(3, 1))), []);
+}
+
 #[test]
 fn the_last_failover_outlasts_a_later_move() {
     let mut board = Board::default();

@@ -49,7 +49,9 @@ pub(super) fn start(state: Arc<AdminState>) -> (Queue, impl Future<Output = ()>)
 
 async fn deliver(state: &AdminState, notification: &Notification) {
     let Some((program, arguments)) = state.config.notify.split_first() else { return };
-    let (cluster, node, verdict) = (&*state.config.cluster, &*state.config.name, &notification.verdict);
+    let (cluster, node) = (&*state.config.cluster, &*state.config.name);
+    let verdict = notification.verdict.as_ref();
+    let service = verdict.map_or("", |verdict| verdict.service.as_str());
     let event: &str = notification.event.into();
     let mut command = Command::new(program);
     // In a group of its own, so that a timeout also ends the programs that a script has started.
@@ -58,8 +60,8 @@ async fn deliver(state: &AdminState, notification: &Notification) {
         ("SUSTAIN_MESSAGE", &notification.message),
         ("SUSTAIN_CLUSTER", cluster),
         ("SUSTAIN_NODE", node),
-        ("SUSTAIN_SERVICE", verdict.service.as_str()),
-        ("SUSTAIN_SAFETY", verdict.safety.as_str()),
+        ("SUSTAIN_SERVICE", service),
+        ("SUSTAIN_SAFETY", verdict.map_or("", |verdict| verdict.safety.as_str())),
         ("SUSTAIN_PRIMARY", notification.primary.as_deref().unwrap_or_default()),
         ("SUSTAIN_PREVIOUS_PRIMARY", notification.previous_primary.as_deref().unwrap_or_default()),
         ("SUSTAIN_REPORTER", if notification.is_reporter { "1" } else { "0" }),
@@ -69,10 +71,12 @@ async fn deliver(state: &AdminState, notification: &Notification) {
         Err(error) => Err(error.to_string()),
     };
     match outcome {
-        Ok(()) => tracing::info!(service = %verdict.service, event, "sent a notification"),
+        Ok(()) => tracing::info!(service, event, "sent a notification"),
         Err(why) => {
             let what = format!("the notify program {program} failed for `{event}`: {why}");
-            state.events.add(Happening::Problem { service: Some(verdict.service.clone()), what });
+            state
+                .events
+                .add(Happening::Problem { service: verdict.map(|verdict| verdict.service.clone()), what });
         }
     }
 }
