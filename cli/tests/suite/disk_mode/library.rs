@@ -37,6 +37,10 @@ use crate::recovery::recover_with;
 use crate::support::{Bench, PROGRAM};
 use crate::upgrade::released_snapctl;
 
+/// Retains what the defaults do within one hour. With more, a test that runs into the next hour would keep a snapshot
+/// with the data that it has deleted or overwritten.
+const RETENTION: [&str; 2] = ["--keep-hourly=1", "--keep-daily=1"];
+
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4_096;
 
@@ -110,8 +114,8 @@ impl Library {
             (0..3).map(|node| mount(&cluster, node, file_system, file_system_bytes)).collect();
         (0..).zip(&disks).for_each(|(node, disk)| spawn(&mut cluster, disk, node));
         let size = format!("--disk-size={}M", data_bytes / MIB + 1);
-        let counter =
-            Counter::create(cluster, 4 * TIMEOUT, &["--durability", "disk", "--probe=http:/peek", &size]);
+        let options = [&["--durability", "disk", "--probe=http:/peek", &size][..], &RETENTION].concat();
+        let counter = Counter::create(cluster, 4 * TIMEOUT, &options);
         counter.wait_until_safe();
         let versions = vec![0; (FIRST_BLOCK + data_bytes / BLOCK) as usize];
         Self { counter, disks, file_system_bytes, versions, random: StdRng::seed_from_u64(1) }

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rustix::fs::{FallocateFlags, fallocate};
 use sustain_testkit::cluster::try_wait;
 
-use super::{BLOCK, FIRST_BLOCK, Library, MIB, spawn};
+use super::{BLOCK, FIRST_BLOCK, Library, MIB, RETENTION, spawn};
 use crate::cluster::Cluster;
 use crate::counter::{Counter, SERVICE, TIMEOUT};
 use crate::faults::disk::Disk;
@@ -66,7 +66,7 @@ impl Library {
             cluster = with_witness(cluster);
         }
         let size = format!("--disk-size={}M", DATA_MIB + 1);
-        let options = ["--durability", durability, "--probe=http:/peek", &size];
+        let options = [&["--durability", durability, "--probe=http:/peek", &size][..], &RETENTION].concat();
         let library = Self {
             counter: Counter::create(cluster, 2 * TIMEOUT, &options),
             disks,
