@@ -123,6 +123,11 @@ impl Machine {
         }
     }
 
+    /// Whether a takeover has recovered the log of this term. Its snapshots then have nothing worth returning to.
+    pub fn has_recovered_log(&self, term: Term) -> bool {
+        self.branches.ledger.get(term).observed_seq == LOG_RECOVERED
+    }
+
     /// The fates of the logs before that of the primary, once that has completed its takeover.
     pub fn log_fates(&self, now_ms: u64) -> Option<LogFates> {
         if !self.has_primary(now_ms) {

@@ -8,7 +8,7 @@ use sustain_mesh::net::peer_score::Violation;
 use sustain_mesh::net::pump;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::wire::{Denial, Granted, Request as WireRequest, Response};
-use sustain_proto::{NodeId, PackRef};
+use sustain_proto::{NodeId, PackId, PackRef};
 use tokio::sync::oneshot;
 
 use super::disk_errors::Written as Kind;
@@ -66,14 +66,16 @@ pub(super) async fn run(replication: Arc<Replication>, replicas: Arc<ReplicaStor
     replication.submit(Input::Event(event)).await;
 }
 
-/// Fails unless the disk has room for this many bytes. The failure is delayed, because the request is then repeated.
+/// Fails unless the disk has room for this many bytes of a pack. The failure is delayed, because the request is then
+/// repeated.
 async fn check_room(
     replication: &Arc<Replication>,
     replicas: &Arc<ReplicaStore>,
+    pack: PackId,
     bytes: u64,
 ) -> Result<(), Failure> {
     let store = replicas.clone();
-    let checked = replication.net.tasks.blocking(move || store.check_room(bytes)).await;
+    let checked = replication.net.tasks.blocking(move || store.check_room(bytes, Some(pack))).await;
     let Err(error) = checked.map_err(|error| error.to_string())? else { return Ok(()) };
     replication.disk_errors.begin(Kind::Parts, error.to_string());
     if !replication.disk_errors.is_awaiting_room.swap(true, Ordering::SeqCst) {
@@ -88,7 +90,7 @@ async fn await_room(replication: Arc<Replication>, replicas: Arc<ReplicaStore>) 
     loop {
         tokio::time::sleep(limits::KEEP_AGAIN).await;
         let replicas = replicas.clone();
-        let has_room = move || replicas.check_room(limits::PACK_BUFFER_BYTES as u64).is_ok();
+        let has_room = move || replicas.check_room(limits::PACK_BUFFER_BYTES as u64, None).is_ok();
         if replication.net.tasks.blocking(has_room).await.unwrap_or(true) {
             break;
         }
@@ -103,7 +105,7 @@ async fn fetch(
     download: Download,
 ) -> Result<(), Failure> {
     // A pack that the store has, or that the log has collected, needs no further space.
-    check_room(replication, replicas, 0).await?;
+    check_room(replication, replicas, download.pack.id, 0).await?;
     let is_local = obtain_locally(replication, &download).await;
     let Download { request, to, pack, part, missing, is_stuck, receiver, .. } = download;
     if is_local {
@@ -133,7 +135,7 @@ async fn fetch(
     let mut at = range.0;
     while at < range.1 {
         let wanted = (range.1 - at).min(limits::PACK_BUFFER_BYTES as u64);
-        check_room(replication, replicas, wanted).await?;
+        check_room(replication, replicas, pack.id, wanted).await?;
         let (received, end) = pump::fill(&mut stream, wanted as usize, replication.net.stall_timeout()).await;
         let is_last = at + wanted == range.1 && end.is_ok();
         let (writer, stops) = (receiver.clone(), (at, bytes));

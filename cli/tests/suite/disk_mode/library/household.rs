@@ -99,7 +99,15 @@ impl Library {
     fn evidence(&self) -> String {
         let reports: Vec<String> =
             self.pcs().into_iter().map(|node| self.usage(node) + &self.report(node)).collect();
-        format!("{}\n{}", reports.join("\n"), self.counter.logs())
+        // The summary of a failed gate has only the first lines.
+        let brief = |node: usize| {
+            let status = self.counter.admin(node, "/v1/status").unwrap_or_default();
+            format!("{} MiB {}", free_mib(&self.disks[node]), status["problems"])
+        };
+        let briefs: Vec<String> = self.pcs().into_iter().map(brief).collect();
+        let kept =
+            self.try_run(&["gc", SERVICE, "--dry-run"]).map(|it| it["services"][0]["stays"].to_string());
+        format!("{}\n{kept:?}\n{}\n{}", briefs.join(" "), reports.join("\n"), self.counter.logs())
     }
 
     /// The space of a node's directories.

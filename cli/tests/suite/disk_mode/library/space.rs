@@ -5,9 +5,12 @@ use std::process::Command;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use super::Library;
+use sustain_testkit::cluster::try_wait;
+
 use super::household::{DATA_MIB, blocks, free_mib, leave_free};
+use super::{Library, MIB, space};
 use crate::counter::SERVICE;
+use crate::faults::disk::Disk;
 use crate::layouts::in_namespaces;
 
 pub(super) const SHORTAGE: &str = "too little space to save";
@@ -224,6 +227,31 @@ fn guest_is_safe_again_once_its_data_fit_on_the_standby_that_has_filled_up() {
         library.wait_until_pcs_are_safe();
         library.run(&["move", SERVICE, "node-3"]);
         library.compare(blocks(0..256), &(0..0));
+    });
+}
+
+/// Regression test: the former primary's last snapshot was kept for a day as a branch, with all of its data.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_frees_its_deleted_data_after_moves() {
+    in_namespaces(|| {
+        let mut library = Library::on_pcs(&[900, 900], "disk");
+        library.write_mib(0..96);
+        // About every second move leaves a branch.
+        for node in ["node-2", "node-1"].repeat(3) {
+            library.run(&["move", SERVICE, node]);
+            library.wait_until_pcs_are_safe();
+        }
+        library.delete_mib(0..96);
+        let is_freed = || {
+            library.collect();
+            let report = library.run(&["gc", SERVICE, "--dry-run"]);
+            let stays = report["services"][0]["stays"].as_array().unwrap();
+            let heads = stays.iter().filter(|it| it["why"].to_string().contains("head")).count();
+            let is_small = |disk: &Disk| space(&disk.outside_path().join("store/packs")) < 40 * MIB;
+            (heads == 1 && library.disks.iter().all(is_small)).then_some(())
+        };
+        try_wait(Duration::from_secs(40), "the space", is_freed).unwrap();
     });
 }
 

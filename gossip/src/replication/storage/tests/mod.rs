@@ -7,6 +7,7 @@ mod crashes;
 mod fragments;
 mod purge;
 mod restart;
+mod room;
 mod thinning;
 mod world;
 
