@@ -14,15 +14,20 @@ use crate::series::Series;
 /// Reads the names and contents of the definition files that were archived with a snapshot.
 ///
 /// # Errors
-/// If the archive is unavailable, or one of the files is missing or damaged.
+/// If the archive is unavailable, or one of the service's own files is missing or damaged.
 pub fn fetch_definitions(
     series: &Series<'_>,
     id: SnapshotId,
 ) -> Result<Vec<(String, Vec<u8>)>, ArchiveError> {
     let mut files = Vec::new();
     for object in series.definitions_of(id) {
-        if let Object::Definition { file, .. } = &object {
-            files.push((file.clone(), series.get(&object)?));
+        let Object::Definition { file, .. } = &object else { continue };
+        match series.get(&object) {
+            // The service is worth more than the cluster's settings.
+            Err(error @ ArchiveError::Damaged { .. }) if !series.name.is_namesake(file) => {
+                tracing::warn!("check the time zone and the notifications after a recovery: {error}");
+            }
+            contents => files.push((file.clone(), contents?)),
         }
     }
     Ok(files)

@@ -44,6 +44,11 @@ pub struct SeriesName {
 }
 
 impl SeriesName {
+    /// Whether a definition file is about a service of this name, and not about the whole cluster.
+    pub(crate) fn is_namesake(&self, file: &str) -> bool {
+        Self::parse(file).is_some_and(|other| other.service == self.service)
+    }
+
     /// The series of a created service with this ID. It has the name of the service's definition file.
     #[must_use]
     pub const fn created(service: ServiceName, id: String) -> Self {

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use sustain_proto::{Held, SnapshotId};
-use sustain_store::{Dated, Retention};
-
-const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
+use sustain_store::{Calendar, Dated, Retention, Rule};
 
 /// A snapshot, and when it was taken.
 #[derive(Debug, Clone, Copy)]
@@ -18,7 +15,11 @@ pub(crate) struct Taken {
 
 /// Selects the archived snapshots to keep. A clock can be wrong, and positions go back when an older snapshot is
 /// recovered, so a snapshot expires only if it does so in both orders.
-pub(crate) fn retained(retention: Retention, archived: &[Taken]) -> BTreeSet<SnapshotId> {
+pub(crate) fn retained(
+    retention: Retention,
+    calendar: &Calendar,
+    archived: &[Taken],
+) -> BTreeSet<SnapshotId> {
     let mut by_time = archived.to_vec();
     by_time.sort_by_key(|it| (it.time_ms, it.position, it.id));
     let mut by_position = by_time.clone();
@@ -27,21 +28,31 @@ pub(crate) fn retained(retention: Retention, archived: &[Taken]) -> BTreeSet<Sna
     for order in [by_time, by_position] {
         let dated: Vec<Dated> =
             (0..).zip(order).map(|(seq, it)| Dated { id: it.id, seq, time_ms: it.time_ms }).collect();
-        kept.extend(retention.keeps(&dated, 0).into_keys());
+        kept.extend(retention.keeps(&dated, calendar).into_keys());
     }
     kept
 }
 
-/// Selects a local snapshot for each retained hour and day of which the archive has none, newest first.
-pub(crate) fn gaps(retention: Retention, archived: &[Taken], local: &[Taken]) -> Vec<SnapshotId> {
-    let hourly = Retention { keep_hourly: retention.keep_hourly, ..Retention::NOTHING };
-    let daily = Retention { keep_daily: retention.keep_daily, ..Retention::NOTHING };
+/// Selects a local snapshot for each retained period of which the archive has none, newest first.
+pub(crate) fn gaps(
+    retention: Retention,
+    calendar: &Calendar,
+    archived: &[Taken],
+    local: &[Taken],
+) -> Vec<SnapshotId> {
+    let rules = [
+        (Rule::KeepHourly, Retention { keep_hourly: retention.keep_hourly, ..Retention::NOTHING }),
+        (Rule::KeepDaily, Retention { keep_daily: retention.keep_daily, ..Retention::NOTHING }),
+        (Rule::KeepWeekly, Retention { keep_weekly: retention.keep_weekly, ..Retention::NOTHING }),
+        (Rule::KeepMonthly, Retention { keep_monthly: retention.keep_monthly, ..Retention::NOTHING }),
+        (Rule::KeepYearly, Retention { keep_yearly: retention.keep_yearly, ..Retention::NOTHING }),
+    ];
     let mut kept = BTreeSet::new();
-    for (rule, period_ms) in [(hourly, HOUR_MS), (daily, DAY_MS)] {
-        let covered: BTreeSet<u64> = archived.iter().map(|it| it.time_ms / period_ms).collect();
+    for (rule, alone) in rules {
+        let covered: BTreeSet<i64> = archived.iter().map(|it| rule.period(it.time_ms, calendar)).collect();
         let mut all = archived.to_vec();
-        all.extend(local.iter().filter(|it| !covered.contains(&(it.time_ms / period_ms))));
-        kept.extend(retained(rule, &all));
+        all.extend(local.iter().filter(|it| !covered.contains(&rule.period(it.time_ms, calendar))));
+        kept.extend(retained(alone, calendar, &all));
     }
     let mut missing = local.to_vec();
     missing.retain(|it| kept.contains(&it.id) && archived.iter().all(|present| present.id != it.id));

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::NodeId;
-use sustain_store::Retention;
+use sustain_store::{Calendar, Retention};
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
@@ -20,15 +20,32 @@ pub struct Keep {
     pub keep_hourly: u32,
     /// The number of days of which to keep a snapshot.
     pub keep_daily: u32,
+    /// The number of weeks of which to keep a snapshot.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub keep_weekly: u32,
+    /// The number of months of which to keep a snapshot.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub keep_monthly: u32,
+    /// The number of years of which to keep a snapshot.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub keep_yearly: u32,
+}
+
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 impl Default for Keep {
     fn default() -> Self {
-        Self { keep_last: 3, keep_hourly: 24, keep_daily: 30 }
+        Self { keep_last: 3, keep_hourly: 24, keep_daily: 30, ..Self::NOTHING }
     }
 }
 
 impl Keep {
+    /// Keeps only the latest and the pinned snapshots.
+    pub const NOTHING: Self =
+        Self { keep_last: 0, keep_hourly: 0, keep_daily: 0, keep_weekly: 0, keep_monthly: 0, keep_yearly: 0 };
+
     /// A retention that keeps all that either does.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
@@ -36,11 +53,17 @@ impl Keep {
             keep_last: self.keep_last.max(other.keep_last),
             keep_hourly: self.keep_hourly.max(other.keep_hourly),
             keep_daily: self.keep_daily.max(other.keep_daily),
+            keep_weekly: self.keep_weekly.max(other.keep_weekly),
+            keep_monthly: self.keep_monthly.max(other.keep_monthly),
+            keep_yearly: self.keep_yearly.max(other.keep_yearly),
         }
     }
 
-    pub(crate) const fn retention(self) -> Retention {
-        Retention { keep_last: self.keep_last, keep_hourly: self.keep_hourly, keep_daily: self.keep_daily }
+    /// The same numbers, as the store applies them.
+    #[must_use]
+    pub const fn retention(self) -> Retention {
+        let Self { keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly } = self;
+        Retention { keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly }
     }
 }
 
@@ -58,6 +81,8 @@ pub(crate) struct Policy {
     members: Members,
     #[serde(flatten)]
     keep: Keep,
+    #[serde(default, skip_serializing_if = "Calendar::is_empty")]
+    time_zones: Calendar,
 }
 
 /// The records of all clusters, each with the node after which it is named. A damaged one has no policy.
@@ -98,6 +123,13 @@ impl Policies {
         all?.into_iter().reduce(Keep::union)
     }
 
+    /// The calendar by which a cluster's retention counts days.
+    #[must_use]
+    pub fn calendar_of(&self, members: &Members) -> Calendar {
+        let policies = self.records(members).filter_map(|(_, policy)| policy.as_ref());
+        policies.map(|policy| policy.time_zones.clone()).fold(Calendar::UTC, Calendar::later)
+    }
+
     /// Records the retention of a node's cluster.
     ///
     /// # Errors
@@ -108,12 +140,13 @@ impl Policies {
         node: NodeId,
         members: &Members,
         keep: Keep,
+        calendar: &Calendar,
     ) -> Result<(), ArchiveError> {
         let mut names: Vec<NodeId> = self.records(members).map(|(name, _)| *name).collect();
         if names.is_empty() {
             names.push(node);
         }
-        let policy = Policy { members: members.clone(), keep };
+        let policy = Policy { members: members.clone(), keep, time_zones: calendar.clone() };
         names.iter().try_for_each(|name| record::write(bucket, &format!("{DIRECTORY}/{name}"), &policy))
     }
 }
@@ -124,13 +157,24 @@ mod tests {
 
     #[test]
     fn the_record_is_frozen() {
-        let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3 };
+        let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3, ..Keep::NOTHING };
         let members = Members::from([NodeId::from_bytes([0x11; 32])]);
-        let policy = Policy { members, keep };
+        let policy = Policy { members, keep, time_zones: Calendar::UTC };
         let text = record::with_hash(&serde_json::to_string(&policy).unwrap());
         let bytes = crate::frozen::assert_bytes("archive-retention", &[text.into_bytes()]).remove(0);
         let read: Policy = record::decode(&bytes).unwrap();
         assert_eq!((read.members, read.keep), (policy.members, keep));
         assert_eq!(DIRECTORY, "retention");
+    }
+
+    #[test]
+    fn the_record_with_long_periods_and_a_zone_is_frozen() {
+        let text = concat!(
+            r#"{"members":[],"keep_last":1,"keep_hourly":2,"keep_daily":3,"keep_weekly":4,"keep_monthly":5,"#,
+            r#""keep_yearly":6,"time_zones":[{"name":"Europe/Rome","since_ms":7}]}"#
+        );
+        let read: Policy = serde_json::from_str(text).unwrap();
+        assert_eq!((read.keep.retention().total(), read.time_zones.name()), (21, "Europe/Rome"));
+        assert_eq!(serde_json::to_string(&read).unwrap(), text);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sustain_proto::{Held, NodeId, SnapshotId};
-use sustain_store::NoProgress;
+use sustain_store::{Calendar, NoProgress};
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
@@ -18,12 +18,17 @@ use crate::verify::verify_snapshot;
 
 /// Returns the snapshots of a history that a retention does not keep. The head of every history stays, and nothing
 /// expires in a history whose head is lost.
-pub(crate) fn expired(series: &Series<'_>, history: &History, keep: Keep) -> BTreeSet<SnapshotId> {
+pub(crate) fn expired(
+    series: &Series<'_>,
+    history: &History,
+    keep: Keep,
+    calendar: &Calendar,
+) -> BTreeSet<SnapshotId> {
     if !series.manifests.contains_key(&history.head.latest) {
         return BTreeSet::new();
     }
     let own = taken(series, history);
-    let mut kept = plan::retained(keep.retention(), &own);
+    let mut kept = plan::retained(keep.retention(), calendar, &own);
     kept.extend(series.histories.all().iter().map(|history| history.head.latest));
     own.iter().map(|it| it.id).filter(|id| !kept.contains(id) && series.pins_of(*id).is_empty()).collect()
 }
@@ -154,7 +159,7 @@ impl Prune {
             Self::Expired => {
                 for history in series.histories.all() {
                     if let Some(keep) = policies.of(&history.members) {
-                        ids.extend(expired(series, history, keep));
+                        ids.extend(expired(series, history, keep, &policies.calendar_of(&history.members)));
                     }
                 }
             }

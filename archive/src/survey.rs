@@ -1,6 +1,7 @@
 //! Finds out which retention applies to a cluster that begins to use an archive, or changes its settings.
 
 use sustain_proto::NodeId;
+use sustain_store::Calendar;
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
@@ -33,6 +34,8 @@ pub struct Survey<'a> {
     /// The cluster, with the members that only its histories remember.
     members: Members,
     policies: Policies,
+    /// The calendar that the record must have.
+    calendar: Calendar,
     /// The series in which the cluster has a history.
     written: Vec<SeriesName>,
     /// What the archive says about the cluster's retention.
@@ -77,7 +80,14 @@ impl<'a> Survey<'a> {
             }
             (None, None) => Precedent::Unknown { is_uploader: is_uploader && !written.is_empty() },
         };
-        Ok(Self { bucket, node, members, policies, written, precedent })
+        let calendar = policies.calendar_of(&members);
+        Ok(Self { bucket, node, members, policies, calendar, written, precedent })
+    }
+
+    /// Takes the node's calendar, unless the archive has a later one.
+    #[must_use]
+    pub fn with_calendar(self, calendar: Calendar) -> Self {
+        Self { calendar: self.calendar.later(calendar), ..self }
     }
 
     /// The retention in the cluster's record.
@@ -114,7 +124,7 @@ impl<'a> Survey<'a> {
             let authors = series.authors();
             series.histories.attribute(&authors);
             let Some(history) = series.histories.of(&self.members) else { continue };
-            let ids = expired(&series, history, keep);
+            let ids = expired(&series, history, keep, &self.calendar);
             all.extend(series.snapshots().into_iter().filter(|it| ids.contains(&it.snapshot)));
         }
         Ok(all)
@@ -125,9 +135,9 @@ impl<'a> Survey<'a> {
     /// # Errors
     /// If the archive is unavailable or full.
     pub fn record(&self, keep: Keep) -> Result<(), ArchiveError> {
-        if self.recorded() == Some(keep) {
+        if self.recorded() == Some(keep) && self.policies.calendar_of(&self.members) == self.calendar {
             return Ok(());
         }
-        self.policies.record(self.bucket, self.node, &self.members, keep)
+        self.policies.record(self.bucket, self.node, &self.members, keep, &self.calendar)
     }
 }

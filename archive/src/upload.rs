@@ -9,7 +9,7 @@ use sustain_base::for_each_ahead;
 use sustain_proto::{
     Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest, needed_keys,
 };
-use sustain_store::{Fault, ImportError, NamedPin, ReadError, SnapshotReader, Store};
+use sustain_store::{Calendar, Fault, ImportError, NamedPin, ReadError, SnapshotReader, Store};
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
@@ -201,7 +201,8 @@ impl Upload<'_> {
     fn replaced(&self) -> Vec<String> {
         let service = &self.series.service;
         let mut all: Vec<String> = if self.series.is_created() {
-            self.definitions.iter().map(|(file, _)| file.clone()).collect()
+            let files = self.definitions.iter().map(|(file, _)| file.clone());
+            files.filter(|file| self.series.is_namesake(file)).collect()
         } else {
             let keys = self.store.keys(service).keys;
             keys.iter().map(|key| SeriesName::keyed(service.clone(), key.id).to_string()).collect()
@@ -246,13 +247,16 @@ impl Upload<'_> {
     }
 
     /// Reads the retention of the cluster's history, which the operator may have changed during the upload.
-    fn keep(&self, series: &Series<'_>) -> Result<Option<Keep>, ArchiveError> {
+    fn keep(&self, series: &Series<'_>) -> Result<Option<(Keep, Calendar)>, ArchiveError> {
         let Some(own) = series.histories.of(&self.standing.members) else { return Ok(None) };
-        let recorded = Policies::read(series.bucket)?.of(&(&own.members | &self.standing.members));
-        Ok(match self.unrecorded {
+        let members = &own.members | &self.standing.members;
+        let policies = Policies::read(series.bucket)?;
+        let recorded = policies.of(&members);
+        let keep = match self.unrecorded {
             Some(change) if change.from == recorded => Some(change.to),
             _ => recorded,
-        })
+        };
+        Ok(keep.map(|keep| (keep, policies.calendar_of(&members))))
     }
 
     /// Removes the expired snapshots of the cluster's history, or returns why they stay.
@@ -262,13 +266,15 @@ impl Upload<'_> {
         spared: &BTreeSet<Object>,
         check: &dyn Fn() -> Result<(), ArchiveError>,
     ) -> Result<Option<Unpruned>, ArchiveError> {
-        let Some((own, keep)) = series.histories.of(&self.standing.members).zip(self.keep(series)?) else {
+        let Some((own, (keep, calendar))) =
+            series.histories.of(&self.standing.members).zip(self.keep(series)?)
+        else {
             return Ok(Some(Unpruned::UnknownRetention));
         };
         if self.has_failed_verification {
             return Ok(Some(Unpruned::Damaged));
         }
-        let mut ids = expired(series, own, keep);
+        let mut ids = expired(series, own, keep, &calendar);
         // The upload may have failed before it has written the object of a new pin.
         for pinned in self.store.pins()?.iter().filter_map(|pin| local_manifest(self.store, pin.snapshot?)) {
             let first_form = series.manifests.iter().find(|(_, it)| is_same_form(it, &pinned));
@@ -379,7 +385,9 @@ impl Writer<'_, '_> {
         let Upload { standing, backfill_max, .. } = self.upload;
         let began = Instant::now();
         let histories = &self.series.histories;
-        let Some((own, keep)) = histories.of(&standing.members).zip(self.upload.keep(&self.series)?) else {
+        let Some((own, (keep, calendar))) =
+            histories.of(&standing.members).zip(self.upload.keep(&self.series)?)
+        else {
             return Ok(());
         };
         let mut local = Vec::new();
@@ -390,7 +398,7 @@ impl Writer<'_, '_> {
                 time_ms: it.time_ms,
             });
         }
-        for id in plan::gaps(keep.retention(), &taken(&self.series, own), &local) {
+        for id in plan::gaps(keep.retention(), &calendar, &taken(&self.series, own), &local) {
             self.send_older(id)?;
             if began.elapsed() > *backfill_max {
                 break;

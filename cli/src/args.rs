@@ -56,6 +56,8 @@ pub(crate) enum Command {
     Remove(commands::remove::RemoveArgs),
     Drain(commands::drain::DrainArgs),
     Undrain(commands::drain::UndrainArgs),
+    Notify(commands::notify::NotifyArgs),
+    TimeZone(commands::time_zone::TimeZoneArgs),
     Allow(commands::allow::AllowArgs),
     Node(commands::node::NodeArgs),
     Upgrade(commands::upgrade::UpgradeArgs),

@@ -101,6 +101,8 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Remove(args) => commands::remove::run(args, &selection, output),
         Command::Drain(args) => commands::drain::drain(args, &selection, output),
         Command::Undrain(args) => commands::drain::undrain(args, &selection, output),
+        Command::Notify(args) => commands::notify::run(args, &selection, output),
+        Command::TimeZone(args) => commands::time_zone::run(&args, &selection, output),
         Command::Move(args) => commands::move_service::run(args, &selection, output),
         Command::Copy(args) => commands::copy::copy(args, &selection, output),
         Command::Shrink(args) => commands::copy::shrink(args, &selection, output),

@@ -11,6 +11,7 @@ use sustain_proto::{
     PackPage, PackRef, PinName, ServiceName, Sheet, SnapshotId, StoreFormat,
 };
 
+use crate::calendar::Calendar;
 use crate::error::{ErrorKind, Fault, OpenError, ReadError};
 use crate::format::secret::{Secret, Secrets};
 use crate::format::service_key::ServiceKey;
@@ -700,6 +701,17 @@ impl Store {
     /// service takes precedence. The secrets stay in memory.
     pub fn share_keys(&self, service: &ServiceName, secrets: &[Secret], sealing: Option<KeyId>) {
         self.parts.catalog.keys.change(|ring| ring.share(service, secrets, sealing));
+    }
+
+    /// Sets the cluster's calendar, by which retention counts days. It stays in memory.
+    pub fn set_calendar(&self, calendar: Calendar) {
+        *self.parts.catalog.calendar.lock() = calendar;
+    }
+
+    /// The calendar that was last set.
+    #[must_use]
+    pub fn calendar(&self) -> Calendar {
+        self.parts.catalog.calendar.lock().clone()
     }
 
     /// Refuses new snapshots under these keys until the store is closed, because their service is purged.

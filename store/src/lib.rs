@@ -28,6 +28,7 @@ pub mod fuzzing;
 pub mod limits;
 
 mod api;
+mod calendar;
 mod error;
 mod format;
 mod fragments;
@@ -42,6 +43,7 @@ mod verify;
 mod write;
 
 pub use api::Store;
+pub use calendar::{Calendar, ZoneChange};
 pub use error::{BadFile, ErrorKind, Fault, OpenError, ReadError};
 pub use format::coding::CodingError;
 pub use format::frames;

@@ -131,9 +131,15 @@ impl Rig {
     ) -> Result<Uploaded, ArchiveError> {
         let options = Options::default();
         let bucket = self.bucket(options.clone());
-        if let Some(Retention { keep_last, keep_hourly, keep_daily }) = self.retention {
-            let keep = Keep { keep_last, keep_hourly, keep_daily };
-            Policies::read(&bucket)?.record(&bucket, node(own), &members(), keep)?;
+        if let Some(Retention { keep_last, keep_hourly, keep_daily, .. }) = self.retention {
+            let keep = Keep { keep_last, keep_hourly, keep_daily, ..Keep::NOTHING };
+            Policies::read(&bucket)?.record(
+                &bucket,
+                node(own),
+                &members(),
+                keep,
+                &sustain_store::Calendar::UTC,
+            )?;
         }
         let branch = self.store.snapshots(None).unwrap();
         let standing =
@@ -205,7 +211,7 @@ proptest! {
         steps in prop::collection::vec((0..6_u8, 1..900_u64), 4..14),
         (keep_last, keep_hourly, keep_daily) in (0..3_u32, 0..3_u32, 0..3_u32),
     ) {
-        let mut rig = Rig::new(Retention { keep_last, keep_hourly, keep_daily });
+        let mut rig = Rig::new(Retention { keep_last, keep_hourly, keep_daily, ..Retention::NOTHING });
         rig.push_after(1);
         let mut pins = 0;
         for (action, minutes) in steps {
@@ -437,7 +443,7 @@ fn only_the_node_that_wrote_an_old_archive_knows_its_retention() {
     }
     forget_records(&mut rig);
     let bucket = rig.bucket(Options::default());
-    let own = Keep { keep_last: 2, keep_hourly: 0, keep_daily: 0 };
+    let own = Keep { keep_last: 2, ..Keep::NOTHING };
     let series = [rig.name.clone()];
     let survey = |number, members: &Members| Survey::of(&bucket, node(number), members, &series).unwrap();
     assert_eq!(survey(1, &members()).retention(own, true), Some(own));

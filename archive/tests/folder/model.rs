@@ -133,7 +133,7 @@ impl World {
 
     fn any_keep(&mut self) -> Keep {
         let [keep_last, keep_hourly, keep_daily] = [4, 4, 3].map(|end| self.random.random_range(0..end));
-        Keep { keep_last, keep_hourly, keep_daily }
+        Keep { keep_last, keep_hourly, keep_daily, ..Keep::NOTHING }
     }
 
     fn new_node(&mut self) -> Node {
@@ -501,7 +501,7 @@ impl World {
             .map(|it| &it.info)
             .collect();
         own.sort_by_key(|info| std::cmp::Reverse((info.term, info.seq)));
-        let Keep { keep_last, keep_hourly, keep_daily } = self.clusters[number].keep;
+        let Keep { keep_last, keep_hourly, keep_daily, .. } = self.clusters[number].keep;
         let mut kept: BTreeSet<SnapshotId> =
             own.iter().take(keep_last as usize).map(|info| info.id).collect();
         for (count, period_ms) in [(keep_hourly, HOUR_MS), (keep_daily, DAY_MS)] {

@@ -20,6 +20,7 @@ use crate::text;
 ///
 /// Without a rule, all snapshots are kept. The newest snapshot, the newest durable one, heads that lost an election,
 /// and pinned snapshots are always kept. Other commands can run concurrently, and Ctrl-C leaves the store unchanged.
+/// Days end in the cluster's time zone, and in UTC in a store that belongs to no cluster.
 /// A service that the cluster runs, whether created or configured, is collected by its primary under the service's own
 /// rules. Name the service to have that done now; this continues after Ctrl-C. See docs/operations/gc.md.
 ///
@@ -35,7 +36,9 @@ pub(crate) struct GcArgs {
     dry_run: bool,
 
     /// Permanently forget snapshots with a missing or damaged manifest, and their deltas; collect nothing else
-    #[arg(long, conflicts_with_all = ["service", "keep_last", "keep_hourly", "keep_daily"])]
+    #[arg(long, conflicts_with_all = [
+        "service", "keep_last", "keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "keep_yearly",
+    ])]
     forget_lost: bool,
 
     /// Keep the newest N snapshots
@@ -46,16 +49,35 @@ pub(crate) struct GcArgs {
     #[arg(long, value_name = "N")]
     keep_hourly: Option<u32>,
 
-    /// Keep the newest snapshot of each of the last N days (UTC) that have one
+    /// Keep the newest snapshot of each of the last N days that have one
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
+
+    /// Keep the newest snapshot of each of the last N weeks that have one
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+
+    /// Keep the newest snapshot of each of the last N months that have one
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u32>,
+
+    /// Keep the newest snapshot of each of the last N years that have one
+    #[arg(long, value_name = "N")]
+    keep_yearly: Option<u32>,
 }
 
 pub(crate) fn run(args: GcArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if args.forget_lost {
         return forget_lost(args.dry_run, selection, output);
     }
-    let keep = Keep { last: args.keep_last, hourly: args.keep_hourly, daily: args.keep_daily };
+    let keep = Keep {
+        last: args.keep_last,
+        hourly: args.keep_hourly,
+        daily: args.keep_daily,
+        weekly: args.keep_weekly,
+        monthly: args.keep_monthly,
+        yearly: args.keep_yearly,
+    };
     let call = GcCall { service: args.service, dry_run: args.dry_run, keep };
     let value = match selection.target(false)? {
         Target::Store(store) => {

@@ -13,6 +13,7 @@ mod branches;
 mod caller_paths;
 mod change_lists;
 mod cluster;
+mod cluster_settings;
 mod cold_standby;
 mod command_failover;
 mod common_cpu;

@@ -211,12 +211,19 @@ fn an_existing_cluster_gets_a_capability_only_with_consent_and_with_all_members(
             .unwrap();
     }
     (0..2).for_each(|node| cluster.spawn(node));
-    let lacks_one = |report: &Value| report["disabled"] == json!({ "lost-chunks": ["node-3"] });
+    let lacks_one = |report: &Value| {
+        report["disabled"] == json!({ "cluster-settings": ["node-3"], "lost-chunks": ["node-3"] })
+    };
     cluster.wait("the report", || cluster.at(0, &["upgrade", "--dry-run"]).filter(lacks_one));
     assert!(lacks_one(&incomplete_upgrade(&cluster, 0)));
+    let refusal = cluster.try_at(0, &["time-zone", "Europe/Rome"]).unwrap_err().to_string();
+    assert!(refusal.contains("snapctl upgrade"), "{refusal}");
     cluster.spawn(2);
     wait_until_healthy(&cluster, &[0, 1, 2]);
-    assert_eq!(cluster.try_at(0, &["upgrade"]).unwrap()["disabled"], json!({ "lost-chunks": [] }));
+    assert_eq!(
+        cluster.try_at(0, &["upgrade"]).unwrap()["disabled"],
+        json!({ "cluster-settings": [], "lost-chunks": [] })
+    );
     assert_eq!(cluster.try_at(0, &["upgrade", "--yes"]).unwrap()["disabled"], json!({}));
     join(&mut cluster, 0, &[]);
     (0..4).for_each(|node| wait_for_lost_chunks(&cluster, node));

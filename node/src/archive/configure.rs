@@ -28,6 +28,12 @@ pub struct ArchiveChange {
     pub keep_hourly: Option<u32>,
     /// The number of days of which to keep a snapshot, if the operator has named it.
     pub keep_daily: Option<u32>,
+    /// The same for weeks.
+    pub keep_weekly: Option<u32>,
+    /// The same for months.
+    pub keep_monthly: Option<u32>,
+    /// The same for years.
+    pub keep_yearly: Option<u32>,
     /// Whether only to report the effect.
     pub is_dry_run: bool,
 }
@@ -42,9 +48,24 @@ pub struct ArchiveEffect {
 }
 
 impl ArchiveChange {
+    /// Whether the operator has named any number of the retention.
+    #[must_use]
+    pub fn names_retention(&self) -> bool {
+        [
+            self.keep_last,
+            self.keep_hourly,
+            self.keep_daily,
+            self.keep_weekly,
+            self.keep_monthly,
+            self.keep_yearly,
+        ]
+        .iter()
+        .any(Option::is_some)
+    }
+
     /// Applies the numbers that the operator has named to the retention that is in force.
     fn keep(&self, in_force: Option<Keep>) -> Option<Keep> {
-        if self.keep_last.or(self.keep_hourly).or(self.keep_daily).is_none() {
+        if !self.names_retention() {
             return in_force;
         }
         let before = in_force.unwrap_or(self.settings.keep);
@@ -52,6 +73,9 @@ impl ArchiveChange {
             keep_last: self.keep_last.unwrap_or(before.keep_last),
             keep_hourly: self.keep_hourly.unwrap_or(before.keep_hourly),
             keep_daily: self.keep_daily.unwrap_or(before.keep_daily),
+            keep_weekly: self.keep_weekly.unwrap_or(before.keep_weekly),
+            keep_monthly: self.keep_monthly.unwrap_or(before.keep_monthly),
+            keep_yearly: self.keep_yearly.unwrap_or(before.keep_yearly),
         })
     }
 }
@@ -69,6 +93,9 @@ pub(crate) async fn replace(
         keep_last: named(|keep| keep.keep_last),
         keep_hourly: named(|keep| keep.keep_hourly),
         keep_daily: named(|keep| keep.keep_daily),
+        keep_weekly: named(|keep| keep.keep_weekly),
+        keep_monthly: named(|keep| keep.keep_monthly),
+        keep_yearly: named(|keep| keep.keep_yearly),
         settings,
         is_dry_run: false,
     };
@@ -79,7 +106,12 @@ pub(crate) async fn replace(
 /// A running upload ends, and later resumes.
 pub(crate) async fn change(archiver: Arc<Archiver>, call: ArchiveChange) -> Result<ArchiveEffect, Failure> {
     call.settings.check()?;
-    check_keep(call.keep(Some(Keep { keep_last: 0, keep_hourly: 0, keep_daily: 0 })))?;
+    let named = call.keep(Some(Keep::NOTHING));
+    check_keep(named)?;
+    // An older node would prune those snapshots.
+    if named.is_some_and(|keep| keep.retention().is_long_term()) {
+        archiver.definitions.require_upgrade()?;
+    }
     if !archiver.definitions.can_author() {
         return Err(Failure::new(exit::KEY, "this node cannot archive, because it lacks the cluster secret")
             .with_hint("run the command on the nodes that can run services"));
@@ -213,7 +245,7 @@ fn install(
     }
     shared.settings = settings;
     shared.load_error = None;
-    shared.has_retention = false;
+    shared.retention_calendar = None;
     archiver.changed.notify_one();
     Ok(())
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use sustain_archive::{ArchivedService, Now, Options, Record, Uploaded};
 use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
-use sustain_store::Store;
+use sustain_store::{Calendar, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -88,8 +88,8 @@ struct Shared {
     load_error: Option<String>,
     records: BTreeMap<ServiceName, Record>,
     drills: BTreeMap<ServiceName, ArchiveDrills>,
-    /// Whether the archive had a record of the cluster's retention when this node last looked.
-    has_retention: bool,
+    /// The calendar with which this process has seen the retention recorded in the archive, if it has.
+    retention_calendar: Option<Calendar>,
     sending: Option<Sending>,
     /// Cancels the running round, and those that wait for their turn with the same settings.
     cancel: CancellationToken,

@@ -56,7 +56,8 @@ pub(super) fn series_of(archiver: &Archiver, service: &ServiceName) -> Result<Se
 pub(super) fn survey<'a>(archiver: &Archiver, bucket: &'a Bucket) -> Result<Survey<'a>, Failure> {
     let own: Vec<SeriesName> =
         services(archiver)?.iter().filter_map(|it| series_of(archiver, it).ok()).collect();
-    Ok(Survey::of(bucket, archiver.cluster.node_id(), &members_ever(&archiver.cluster), &own)?)
+    let survey = Survey::of(bucket, archiver.cluster.node_id(), &members_ever(&archiver.cluster), &own)?;
+    Ok(survey.with_calendar(archiver.store.calendar()))
 }
 
 impl Round<'_> {
@@ -106,7 +107,8 @@ impl Round<'_> {
     /// Records the cluster's retention, if the archive lacks it and this node knows it.
     fn settle_retention(&mut self, bucket: &Bucket) -> Result<(), Failure> {
         let archiver = self.archiver;
-        if archiver.shared.lock().has_retention {
+        let calendar = Some(archiver.store.calendar());
+        if archiver.shared.lock().retention_calendar == calendar {
             return Ok(());
         }
         let survey = survey(self.archiver, bucket)?;
@@ -127,7 +129,7 @@ impl Round<'_> {
             write_json(&ArchiveSettings::path(&self.archiver.config), Some(&self.settings))?;
             archiver.shared.lock().settings = Some(self.settings.clone());
         }
-        archiver.shared.lock().has_retention = true;
+        archiver.shared.lock().retention_calendar = calendar;
         Ok(())
     }
 
@@ -204,7 +206,7 @@ impl Round<'_> {
             record.has_recorded_damage = uploaded.damaged_objects > 0;
         });
         if uploaded.unpruned == Some(Unpruned::UnknownRetention) {
-            self.archiver.shared.lock().has_retention = false;
+            self.archiver.shared.lock().retention_calendar = None;
         }
         Ok(Some(uploaded))
     }

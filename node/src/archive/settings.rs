@@ -99,7 +99,7 @@ impl ArchiveSettings {
 }
 
 pub(super) fn check_keep(keep: Option<Keep>) -> Result<(), Failure> {
-    let sum = keep.map_or(0, |it| it.keep_last.saturating_add(it.keep_hourly).saturating_add(it.keep_daily));
+    let sum = keep.map_or(0, |it| it.retention().total());
     if sum > limits::ARCHIVE_KEEP_MAX {
         let why = format!("the --keep options may add up to at most {}", limits::ARCHIVE_KEEP_MAX);
         return Err(Failure::new(exit::USAGE, why));
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_settings_are_frozen() {
-        let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3 };
+        let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3, ..Keep::NOTHING };
         let settings = ArchiveSettings {
             location: Location { url: "/mnt/a".to_owned(), endpoint: None, region: None, credentials: None },
             every: Duration::from_millis(5_000),

@@ -126,7 +126,7 @@ impl ServiceSettings {
 
     /// How many more snapshots the service may retain.
     fn retention_left(&self) -> u32 {
-        let kept = self.keep_last.saturating_add(self.keep_hourly).saturating_add(self.keep_daily);
+        let kept = self.resolve().retention().total();
         u32::try_from(HELD_MAX).unwrap_or(u32::MAX).saturating_sub(kept)
     }
 
@@ -167,7 +167,7 @@ impl ServiceSettings {
         let has_ports = !self.forwards.is_empty() || !self.udp_forwards().is_empty();
         // A created VM has always had real addresses unless it was told otherwise.
         let hides_unasked = self.options.client_addresses.is_none() && (is_former || self.command.is_some());
-        let retains_nothing = self.keep_last == 0 && self.keep_hourly == 0 && self.keep_daily == 0;
+        let retains_nothing = self.resolve().retention().total() == 0;
         let all = [
             (Kept::Async, self.is_async_unasked()),
             (Kept::HiddenAddresses, hides_unasked && self.hides_addresses()),

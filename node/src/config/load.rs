@@ -6,7 +6,6 @@ use std::{fs, io};
 
 use sustain_proto::human::decode_text;
 use sustain_proto::limits::HELD_MAX;
-use sustain_store::Retention;
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
 use super::DnsConfig;
@@ -177,12 +176,9 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.rebase_delta_percent == 0 || service.rebase_dead_percent == 0 {
         return Err("rebase-delta-percent and rebase-dead-percent must not be 0".to_owned());
     }
-    let Retention { keep_last, keep_hourly, keep_daily } = service.retention();
-    let kept = [keep_last, keep_hourly, keep_daily].iter().fold(0_u32, |sum, keep| sum.saturating_add(*keep));
+    let kept = service.resolve().retention().total();
     if kept as usize > HELD_MAX {
-        return Err(format!(
-            "keep-last, keep-hourly and keep-daily are {kept} in all, at most {HELD_MAX} are allowed"
-        ));
+        return Err(format!("the keep-* settings are {kept} in all, at most {HELD_MAX} are allowed"));
     }
     if service.forwards.len() > FORWARDS_MAX {
         return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));

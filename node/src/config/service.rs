@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use sustain_failover::{ElectionRule, NewestFirst, StaticPriority};
 use sustain_proto::ServiceName;
-use sustain_store::{RebasePolicy, Retention};
+use sustain_store::RebasePolicy;
 use sustain_vmdriver::Accel;
 
 use super::{Bytes, Duration, ProbeConfig, ServiceType};
@@ -288,12 +288,6 @@ impl ServiceConfig {
             delta_percent: self.rebase_delta_percent,
             dead_percent: self.rebase_dead_percent,
         }
-    }
-
-    /// The older snapshots that a rebase retains.
-    #[must_use]
-    pub const fn retention(&self) -> Retention {
-        Retention { keep_last: self.keep_last, keep_hourly: self.keep_hourly, keep_daily: self.keep_daily }
     }
 
     /// The minimum cluster size for durability: the primary, plus one more node than the tolerated losses.

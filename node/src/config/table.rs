@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::human::Size;
+use sustain_store::Retention;
 use sustain_vmdriver::{CPU_PORTABLE, Firmware, MacAddress, Reach};
 
 use super::hostnames::{Hostname, ports_in_effect};
@@ -60,6 +61,9 @@ settings! {
     config.keep_last => {}
     config.keep_hourly => {}
     config.keep_daily => {}
+    options.keep_weekly: u32 = given.unwrap_or(0) => {}
+    options.keep_monthly: u32 = given.unwrap_or(0) => {}
+    options.keep_yearly: u32 = given.unwrap_or(0) => {}
 
     config.driver => { agree: Agree::Value("driver") }
     config.command => {
@@ -140,6 +144,13 @@ fn guest_ports(service: &ResolvedService, is_listed: impl Fn(&NonZeroU16) -> boo
 }
 
 impl ResolvedService {
+    /// The older snapshots that a rebase retains.
+    pub(crate) const fn retention(&self) -> Retention {
+        let ServiceConfig { keep_last, keep_hourly, keep_daily, .. } = self.config;
+        let Self { keep_weekly, keep_monthly, keep_yearly, .. } = *self;
+        Retention { keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly }
+    }
+
     /// Whether a primary needs a majority of the members.
     pub(crate) fn needs_quorum(&self) -> bool {
         self.kind.wants_one_server() || self.durability.has_log()
@@ -186,6 +197,15 @@ pub struct ServiceOptions {
     /// The longest time between snapshots while the service is idle. See [`ServiceSettings::idle_interval`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_interval: Option<Duration>,
+    /// The number of weeks of which a snapshot is retained.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<u32>,
+    /// The same for months.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_monthly: Option<u32>,
+    /// The same for years.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_yearly: Option<u32>,
     /// Whether a durable snapshot must survive the loss of the primary's site. See
     /// [`ServiceSettings::site_durability`].
     #[serde(skip_serializing_if = "Option::is_none")]

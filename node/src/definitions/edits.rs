@@ -234,7 +234,7 @@ impl Definitions {
         if is_current { MemberState::Current } else { MemberState::Behind }
     }
 
-    /// Activates waiting keys and purges expired services, for as long as the node runs.
+    /// Activates waiting keys, finds a time zone and purges expired services, for as long as the node runs.
     pub(super) async fn keep_up(&self) {
         self.settled().await;
         let mut counted = Instant::now();
@@ -242,6 +242,7 @@ impl Definitions {
             // The jitter lets one node go first.
             sleep(limits::UPKEEP.mul_f64(0.5 + rand::random::<f64>())).await;
             self.activate_waiting_keys().await;
+            self.adopt_zone().await;
             if counted.elapsed() >= limits::GRACE_STEP {
                 counted += limits::GRACE_STEP;
                 self.count_running_time(clock::millis(limits::GRACE_STEP)).await;

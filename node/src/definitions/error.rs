@@ -43,8 +43,14 @@ pub enum DefinitionError {
         /// The service.
         name: ServiceName,
     },
+    /// Another edit of one of the cluster's settings has arrived during this one.
+    #[error("the setting was changed in the meantime")]
+    SettingChanged,
+    /// A member may run a release that would ignore or refuse the setting.
+    #[error("this setting needs version 0.5 on every node")]
+    NotUpgraded,
     /// This node lacks the cluster secret.
-    #[error("this node only stores data: without the cluster's secret it cannot change services or keys")]
+    #[error("this node only stores data: without the cluster's secret it cannot change services or settings")]
     NoSecret,
     /// Too few members answered. Nothing was changed.
     #[error("this change needs a majority, but only {answered} of {members} members answer")]
@@ -114,6 +120,8 @@ impl From<DefinitionError> for Failure {
             E::Changed { .. } => {
                 (exit::BUSY, "check the service's settings, and run the command again".to_owned())
             }
+            E::SettingChanged => (exit::BUSY, "run the command again".to_owned()),
+            E::NotUpgraded => (exit::USAGE, "upgrade all nodes, and run `snapctl upgrade`".to_owned()),
             E::NoSecret => (exit::KEY, "run the command on a node that can run services".to_owned()),
             E::NoMajority { .. } => (
                 exit::UNREACHABLE,

@@ -17,11 +17,14 @@ use super::error::DefinitionError;
 use super::limits;
 use super::logic::authority::check;
 use super::logic::fact::{Authority, Fact, ServiceId};
-use super::logic::ledger::Heads;
+use super::logic::ledger::{Heads, merge};
+use super::logic::settings::{self, RecordKey};
 
 const DIRECTORY: &str = "definitions";
 /// The file with the authorities that a node without the cluster secret trusts.
 const AUTHORITIES: &str = "authorities";
+/// The file with the keys of the cluster's recipients, on such a node.
+const RECORD_KEYS: &str = "record-keys";
 /// The suffix of a file's second copy.
 const COPY: &str = ".copy";
 const FORMAT: Format =
@@ -139,13 +142,40 @@ impl Files {
         self.replace(AUTHORITIES, authorities)
     }
 
+    /// If the file is damaged, the node asks for the keys again.
+    pub(super) fn read_record_keys(&self) -> Vec<RecordKey> {
+        read(&self.0.join(RECORD_KEYS)).unwrap_or_default()
+    }
+
+    pub(super) fn write_record_keys(&self, keys: &[RecordKey]) -> Result<(), DefinitionError> {
+        self.replace(RECORD_KEYS, &keys)
+    }
+
+    /// Writes an exported file. The cluster's settings come with each service's snapshot, and the newest ones stay.
+    pub(super) fn import(&self, file: &str, bytes: &[u8]) -> Result<(), DefinitionError> {
+        let Some((name, id)) =
+            parse_name(Path::new(file)).filter(|(name, _)| name.as_str() == settings::NAME)
+        else {
+            return self.replace_encoded(file, bytes);
+        };
+        let present = self.copies(&name, id).flatten().next();
+        self.replace_encoded(file, bytes)?;
+        let imported = self.copies(&name, id).flatten().next();
+        match present.zip(imported) {
+            Some((present, imported)) => {
+                self.write(&Record { heads: merge(&present.heads, &imported.heads), ..imported })
+            }
+            None => Ok(()),
+        }
+    }
+
     fn replace(&self, name: &str, body: &impl Serialize) -> Result<(), DefinitionError> {
         let mut bytes = sustain_proto::encode(FORMAT, body)?;
         bytes.extend_from_slice(blake3::hash(&bytes).as_bytes());
         self.replace_encoded(name, &bytes)
     }
 
-    pub(super) fn replace_encoded(&self, name: &str, bytes: &[u8]) -> Result<(), DefinitionError> {
+    fn replace_encoded(&self, name: &str, bytes: &[u8]) -> Result<(), DefinitionError> {
         if !self.0.is_dir() {
             let store = self.0.parent().unwrap_or(&self.0);
             let created = fs::create_dir_all(&self.0).and_then(|()| File::open(store)?.sync_all());

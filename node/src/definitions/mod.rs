@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   edits, keys ──▶ registry ◀──▶ sync ◀──▶ peers
-//!   and notes        │  │  └────▶ files in STORE/definitions
+//!   notes, settings  │  │  └────▶ files in STORE/definitions
 //!                    │  └───────▶ the store's keys
 //!                    └──────────▶ watchers: the daemon and the purge task
 //! ```
@@ -21,6 +21,7 @@ mod logic;
 mod notes;
 mod recovery_file;
 mod registry;
+mod settings;
 pub(crate) mod stored;
 mod sync;
 #[cfg(test)]
@@ -33,6 +34,8 @@ pub use limits::{GRACE_MS, SETTINGS_BYTES_MAX};
 pub use logic::fact::ServiceId;
 pub use logic::notes::Exported;
 pub(crate) use logic::notes::{Cause, Rotation};
+pub use logic::settings::SecretUrl;
+pub(crate) use logic::settings::{Heartbeat, Recipient, Recipients};
 pub use logic::view::{Conflict, Definition, State, Target};
 pub use recovery_file::RecoveryFile;
 pub(crate) use registry::{Definitions, Lease, Purge};

@@ -17,8 +17,8 @@ use super::logic::authority::{Credentials, Signer, Vouchers};
 use super::logic::fact::{Authority, Hash, ServiceId};
 use super::logic::ledger::{Ledger, is_purge, merge};
 use super::logic::message::Cursor;
-use super::logic::notes;
 use super::logic::revise::{Author, Facts, countersign};
+use super::logic::settings::{self, RecordKey, is_reserved};
 use super::logic::view::{Definition, State, View, hash_of_ids};
 use crate::clock;
 use crate::config::{Config, load_secrets};
@@ -46,6 +46,8 @@ pub(super) struct Shared {
     /// Held from deciding on a change until it is published. Locked before `known`.
     pub(super) writing: Mutex<()>,
     pub(super) known: Mutex<Known>,
+    /// The keys of the cluster's recipients that peers have given this node, if it lacks the cluster's secret.
+    pub(super) record_keys: Mutex<Vec<RecordKey>>,
     /// Present while the node runs. The cluster's handler holds the registry, so it must not be kept for longer.
     pub(super) cluster: Mutex<Option<Cluster>>,
     pub(super) changed: watch::Sender<()>,
@@ -163,7 +165,7 @@ impl Definitions {
         let names: BTreeSet<ServiceName> = records.iter().map(|record| record.name.clone()).collect();
         for Record { name, id, mut heads, freed } in records {
             heads.retain(|head| signers.is_empty() || known.trusted.contains(&head.fact.authority));
-            if heads.is_empty() && name.as_str() != notes::NAME {
+            if heads.is_empty() && !is_reserved(&name) {
                 let what =
                     "its definition is signed by another cluster secret than this node's, and is ignored";
                 events.add(Happening::Problem { service: Some(name.clone()), what: what.to_owned() });
@@ -179,6 +181,7 @@ impl Definitions {
             signers,
             credentials,
             store,
+            record_keys: Mutex::new(files.read_record_keys()),
             files,
             run: config.run.clone(),
             configured: config
@@ -357,13 +360,13 @@ impl Shared {
         outcome
     }
 
-    /// Writes the files of living services and of notes again if a copy is damaged or missing.
+    /// Writes the files of living services, notes and settings again if a copy is damaged or missing.
     pub(super) fn repair_files(&self) -> Result<(), DefinitionError> {
         let _writing = self.writing.lock();
         let mut services = Vec::new();
         let known = self.known.lock();
-        let notes = known.views.keys().filter(|name| name.as_str() == notes::NAME);
-        for name in known.living.iter().chain(notes) {
+        let reserved = known.views.keys().filter(|name| is_reserved(name));
+        for name in known.living.iter().chain(reserved) {
             let namesakes = known.ledger.namesakes(name).into_iter().flatten();
             services.extend(namesakes.map(|(id, heads)| Record {
                 name: name.clone(),
@@ -413,9 +416,12 @@ impl Shared {
         Ok(())
     }
 
-    /// Recomputes the view of a name, passes its keys to the store, and reports new conflicts.
+    /// Recomputes the view of a name, passes its keys or the calendar to the store, and reports new conflicts.
     fn interpret(&self, known: &mut Known, name: &ServiceName) {
         let view = known.ledger.namesakes(name).map(|it| View::of(it, &self.signers)).unwrap_or_default();
+        if let Some(records) = known.ledger.namesakes(name).filter(|_| name.as_str() == settings::NAME) {
+            self.store.set_calendar(super::settings::calendar(records));
+        }
         self.store.ban_keys(view.purged.values().flatten().copied());
         // A namesake in the configuration must not use a created service's key: a purge would remove its snapshots.
         let is_namesake = view.definition.is_some() && self.configured.contains_key(name);

@@ -4,23 +4,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use sustain_proto::ServiceName;
-use sustain_store::{Secret, Secrets, Store};
+use sustain_store::{Calendar, Secret, Secrets, Store};
 
 use super::error::DefinitionError;
 use super::files::{Files, Record};
 use super::logic::authority::Signer;
 use super::logic::fact::ServiceId;
 use super::logic::ledger::{Namesakes, merge};
-use super::logic::notes;
+use super::logic::settings::is_reserved;
 use super::logic::view::{Definition, View};
+use super::settings;
 use crate::config::{Consent, ServiceSpec};
 
-/// Returns the names and contents of a store's definition files about services of this name.
+/// Returns the names and contents of a store's definition files about services of this name, and about the settings of
+/// the cluster.
 pub(crate) fn export_definitions(
     store: &Path,
     name: &ServiceName,
 ) -> Result<Vec<(String, Vec<u8>)>, DefinitionError> {
-    Files::in_store(store).export(name)
+    let files = Files::in_store(store);
+    let mut all = files.export(name)?;
+    // The node writes a damaged file again, and the service must be archived meanwhile.
+    all.extend(files.export(&settings::name()?).unwrap_or_default());
+    Ok(all)
 }
 
 /// Writes an exported definition file into a store. The node adds the second copy.
@@ -28,13 +34,14 @@ pub(crate) fn export_definitions(
 /// # Errors
 /// If the disk is full or fails.
 pub fn import_definition(store: &Path, file: &str, contents: &[u8]) -> Result<(), DefinitionError> {
-    Files::in_store(store).replace_encoded(file, contents)
+    Files::in_store(store).import(file, contents)
 }
 
 /// The definitions and keys that a store holds at one moment. Reading them changes nothing.
 #[derive(Debug)]
 pub struct StoredDefinitions {
     views: BTreeMap<ServiceName, View>,
+    calendar: Calendar,
     unreadable: BTreeSet<ServiceName>,
     unreadable_notes: usize,
     damaged: Vec<PathBuf>,
@@ -54,7 +61,7 @@ impl StoredDefinitions {
             let mut trusted = heads.clone();
             trusted.retain(|head| signers.iter().any(|signer| signer.authority == head.fact.authority));
             if heads.iter().any(|head| trusted.iter().all(|it| it.revision_hash != head.revision_hash)) {
-                if name.as_str() == notes::NAME && heads.iter().all(|head| head.revision().keys().is_none()) {
+                if is_reserved(&name) && heads.iter().all(|head| head.revision().keys().is_none()) {
                     unreadable_notes += 1;
                 } else {
                     unreadable.insert(name.clone());
@@ -62,9 +69,10 @@ impl StoredDefinitions {
             }
             names.entry(name).or_default().insert(id, merge(&trusted, &[]));
         }
+        let calendar = names.get(&settings::name()?).map(settings::calendar).unwrap_or_default();
         let views =
             names.into_iter().map(|(name, namesakes)| (name, View::of(&namesakes, &signers))).collect();
-        Ok(Self { views, unreadable, unreadable_notes, damaged })
+        Ok(Self { views, calendar, unreadable, unreadable_notes, damaged })
     }
 
     /// The definitions of all active and deleted services, by name.
@@ -78,7 +86,7 @@ impl StoredDefinitions {
         &self.unreadable
     }
 
-    /// The number of records about exports and removals that only other cluster secrets have signed.
+    /// The number of notes and settings of the cluster that only other cluster secrets have signed.
     #[must_use]
     pub const fn unreadable_notes(&self) -> usize {
         self.unreadable_notes
@@ -124,8 +132,9 @@ impl StoredDefinitions {
         spec.map(|spec| Consent::needed_by(&spec.service)).unwrap_or_default()
     }
 
-    /// Gives all keys to the open store.
+    /// Gives all keys and the calendar to the open store.
     pub fn unlock(&self, store: &Store) {
+        store.set_calendar(self.calendar.clone());
         self.views
             .iter()
             .for_each(|(name, view)| store.share_keys(name, &view.secrets(), view.ring.sealing()));

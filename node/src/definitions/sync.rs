@@ -222,6 +222,7 @@ impl Definitions {
             self.accept(peer, all).await?;
             self.0.known.lock().peers.entry(peer).or_default().cursor = changes.cursor;
             if !changes.has_more && !is_overtaken {
+                self.fetch_record_keys(cluster, peer).await?;
                 return Ok(changes.digest);
             }
         }
@@ -341,6 +342,7 @@ impl Definitions {
             Request::Get(hashes) => message::facts(&self.0.known.lock().ledger, &hashes),
             Request::Pull => self.pull(&self.cluster().ok()?, from).await.ok().map(|_| Response::Pulled)?,
             Request::Report(name) => Response::Report(self.report(&name).await.ok()?),
+            Request::RecordKeys => Response::RecordKeys(self.record_keys_for(from)),
         };
         sustain_proto::encode(FORMAT, &response).ok()
     }
@@ -350,7 +352,7 @@ fn reachable(cluster: &Cluster) -> impl Iterator<Item = NodeId> {
     cluster.peers().into_iter().filter(|status| status.reachable).map(|status| status.peer.id)
 }
 
-async fn ask(cluster: &Cluster, peer: NodeId, request: &Request) -> Result<Response, SyncError> {
+pub(super) async fn ask(cluster: &Cluster, peer: NodeId, request: &Request) -> Result<Response, SyncError> {
     let request = sustain_proto::encode(FORMAT, request).map_err(DefinitionError::from)?;
     let response = cluster.ask_definitions(peer, request, limits::REQUEST_TIMEOUT).await?;
     sustain_proto::decode(FORMAT, &response.ok_or(SyncError::Answer)?).map_err(|_| SyncError::Answer)

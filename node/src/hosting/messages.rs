@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use sustain_base::error_chain;
@@ -20,6 +20,9 @@ use crate::config::Consent;
 /// How long a node may take to answer, which can include a sync.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// For how long a passed check counts. A node whose checks hang thus stops the heartbeat.
+const CHECK_AGE_MAX: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Question {
@@ -35,6 +38,8 @@ pub(crate) enum Question {
     Offer,
     /// Asks what the receiver's configuration makes of it.
     Role,
+    /// Asks whether the receiver has just passed its check for the heartbeat.
+    Check,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +57,7 @@ pub(crate) enum Answer {
         reaches_lan: bool,
     },
     Role(Role),
+    Passes(bool),
 }
 
 /// What a node's configuration makes of it.
@@ -86,6 +92,11 @@ pub(crate) struct Report {
 }
 
 impl Hosting {
+    /// Records whether this node has passed its check for the heartbeat.
+    pub(crate) fn note_check(&self, passes: bool) {
+        self.state.lock().passed_at = passes.then(Instant::now);
+    }
+
     /// Answers the call of a peer without the cluster's secret. It may only ask for the report.
     pub(crate) async fn reply_to_keyless(self: Arc<Self>, bytes: Vec<u8>) -> Reply {
         match serde_json::from_slice(&bytes) {
@@ -115,6 +126,11 @@ impl Hosting {
                 let reaches_lan = settings.allow.contains(&Consent::OutboundLan);
                 let room = spawn_blocking(move || room_bytes(&settings.store, &settings.run)).await;
                 return Answer::Offer { room_bytes: room.unwrap_or_default(), reaches_lan };
+            }
+            Question::Check => {
+                return Answer::Passes(
+                    self.state.lock().passed_at.is_some_and(|at| at.elapsed() < CHECK_AGE_MAX),
+                );
             }
             Question::Role => {
                 return Answer::Role(Role {
@@ -274,6 +290,8 @@ mod tests {
     #[test]
     fn the_messages_of_version_9_are_frozen() {
         assert_eq!(serde_json::to_string(&Question::Role).unwrap(), r#""role""#);
+        assert_eq!(serde_json::to_string(&Question::Check).unwrap(), r#""check""#);
+        assert_eq!(serde_json::to_string(&Answer::Passes(true)).unwrap(), r#"{"passes":true}"#);
         let ports = ["443".parse().unwrap()].into();
         let role = Answer::Role(Role { is_keyless: true, ports, services: vec!["web".parse().unwrap()] });
         crate::frozen::assert_values(

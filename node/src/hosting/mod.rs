@@ -80,6 +80,8 @@ struct State {
     /// How far each reachable peer's clock is at least ahead of this node's, or behind it if the number is negative.
     clock_offsets_ms: BTreeMap<NodeId, i64>,
     moved_at: Option<Instant>,
+    /// When this node passed its last check for the heartbeat; none if it has failed that.
+    passed_at: Option<Instant>,
 }
 
 impl State {

@@ -21,6 +21,15 @@ pub struct Keep {
     pub hourly: Option<u32>,
     /// Keeps the newest of each of this many days.
     pub daily: Option<u32>,
+    /// Keeps the newest of each of this many weeks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weekly: Option<u32>,
+    /// Keeps the newest of each of this many months.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub monthly: Option<u32>,
+    /// Keeps the newest of each of this many years.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub yearly: Option<u32>,
 }
 
 impl Keep {
@@ -34,6 +43,9 @@ impl Keep {
             keep_last: self.last.unwrap_or(0),
             keep_hourly: self.hourly.unwrap_or(0),
             keep_daily: self.daily.unwrap_or(0),
+            keep_weekly: self.weekly.unwrap_or(0),
+            keep_monthly: self.monthly.unwrap_or(0),
+            keep_yearly: self.yearly.unwrap_or(0),
         }
     }
 }

@@ -37,11 +37,13 @@ pub enum Capability {
     KeySteps,
     /// A snapshot may have markers in the place of lost sectors.
     LostChunks,
+    /// The cluster may have settings of its own, and retain weeks, months and years.
+    ClusterSettings,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 2] = [Self::KeySteps, Self::LostChunks];
+    pub const ALL: [Self; 3] = [Self::KeySteps, Self::LostChunks, Self::ClusterSettings];
 
     /// The name in a [`CapabilityReport`]. It never changes.
     #[must_use]
@@ -49,6 +51,7 @@ impl Capability {
         match self {
             Self::KeySteps => "key-steps",
             Self::LostChunks => "lost-chunks",
+            Self::ClusterSettings => "cluster-settings",
         }
     }
 
@@ -57,7 +60,7 @@ impl Capability {
     pub const fn since(self) -> u16 {
         match self {
             Self::KeySteps => 8,
-            Self::LostChunks => 9,
+            Self::LostChunks | Self::ClusterSettings => 9,
         }
     }
 }

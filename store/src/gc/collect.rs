@@ -100,7 +100,8 @@ pub(crate) fn prepare_gc(
     refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = &catalog.state().lineage(service).clone();
-    let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
+    let calendar = catalog.calendar.lock().clone();
+    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, lineage };
     let why = Cell::new(None);
     let choose = |state: &State| {
         let promoted = to_promote(state, service);

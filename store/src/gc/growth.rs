@@ -29,7 +29,8 @@ pub(crate) fn growth(
             .ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?,
     };
     let lineage = state.lineage(service);
-    let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
+    let calendar = catalog.calendar.lock().clone();
+    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, lineage };
     let changes_key = changes_key(catalog, &state, &promoted);
     Ok(Growth { changes_key, ..measure(&state, &promoted, rules) })
 }

@@ -8,6 +8,7 @@ use sustain_proto::{Lineage, PinName, SnapshotId, Term};
 
 use super::named_pins::NamedPins;
 use super::retention::{Dated, Retention, Rule};
+use crate::calendar::Calendar;
 use crate::state::catalog::view::Snapshot;
 
 /// A reason to keep a snapshot.
@@ -40,6 +41,7 @@ pub enum Reason {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeepRules<'a> {
     pub(crate) retention: Retention,
+    pub(crate) calendar: &'a Calendar,
     pub(crate) pins: &'a NamedPins,
     /// Where terms branched off, in addition to what the local snapshots record.
     pub(crate) lineage: &'a Lineage,
@@ -141,7 +143,7 @@ pub(crate) fn holds(
         .filter(on_branch)
         .map(|s| Dated { id: s.id, seq: s.manifest.seq, time_ms: s.manifest.time_ms })
         .collect();
-    let retained = rules.retention.keeps(&branch, 0);
+    let retained = rules.retention.keeps(&branch, rules.calendar);
     let mut holds = BTreeMap::new();
     for snapshot in all {
         let mut reasons = ends.get(&at(snapshot)).cloned().unwrap_or_default();

@@ -12,6 +12,7 @@ use super::named_pins::{Identity, NamedPins};
 use super::rebase::error::RebaseError;
 use super::retention::Retention;
 use super::sparing::staying;
+use crate::calendar::Calendar;
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::loaded::{Absent, LoadedSnapshot, visible};
@@ -170,7 +171,8 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
     let all = state.of_service(&base.manifest.service);
     let lineage = state.lineage(&base.manifest.service);
     let ancestry = Ancestry::of(&all, lineage);
-    let rules = KeepRules { retention: Retention::NOTHING, pins, lineage };
+    let calendar = Calendar::UTC;
+    let rules = KeepRules { retention: Retention::NOTHING, calendar: &calendar, pins, lineage };
     let reasons = holds(&all, base, rules);
     let expected: BTreeSet<Held> = base.held().iter().copied().collect();
     // Two nodes may have rewritten a snapshot against this base differently. Every node keeps the lowest id.

@@ -60,6 +60,7 @@ mod tests {
     #[test]
     fn the_names_of_the_files_are_frozen() {
         assert_eq!(file_name(Capability::LostChunks), "capability-lost-chunks");
+        assert_eq!(file_name(Capability::ClusterSettings), "capability-cluster-settings");
         assert_eq!(file_name(Capability::KeySteps), "capability-key-steps");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sustain_proto::{NodeId, PinName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     ErrorKind, GcReport, NewGeneration, NoProgress, PinError, Progress, PushLineage, PushRequest, Reason,
-    RebaseError, RebaseOptions, RebasePolicy, Retention, Rule, Store, StoreOptions, Trigger,
+    RebaseError, RebaseOptions, RebasePolicy, Retention, Rule, Store, StoreOptions, Trigger, ZoneChange,
 };
 
 use crate::common::*;
@@ -78,7 +78,7 @@ pub(crate) fn retained_snapshots_are_rewritten_and_otherwise_unchanged() {
     // One snapshot every half hour.
     let ids: Vec<_> = (0..12).map(|step| push_at(&store, step, step as u64 * HOUR_MS / 2)).collect();
     let before = store.snapshots(None).unwrap();
-    let retention = Retention { keep_last: 2, keep_hourly: 3, keep_daily: 1 };
+    let retention = Retention { keep_last: 2, keep_hourly: 3, keep_daily: 1, ..Retention::NOTHING };
     let options = options(retention, 6 * HOUR_MS);
     let report = store
         .prepare_rebase_with(&service("mail"), options, &NoProgress)
@@ -103,6 +103,19 @@ pub(crate) fn retained_snapshots_are_rewritten_and_otherwise_unchanged() {
     // A kept parent is named by its new id.
     assert_eq!(after[2].parents, [after[1].id]);
     verify_good(&store);
+}
+
+#[test]
+fn a_collection_counts_days_in_the_clusters_zone() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    store.set_calendar(vec![ZoneChange { name: "Asia/Tokyo".to_owned(), since_ms: 0 }].into());
+    // Midnight in Tokyo is at 15:00.
+    for (step, hour) in [14, 16, 23, 25].into_iter().enumerate() {
+        push_at(&store, step, hour * HOUR_MS);
+    }
+    gc(&store, options(Retention { keep_daily: 2, ..Retention::NOTHING }, 0));
+    assert_eq!(seqs(&store), [1, 4]);
 }
 
 /// Regression test: each rebase added a link to the alias chain, and after a thousand the first id no longer

@@ -65,6 +65,18 @@ pub(super) struct SetArgs {
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
 
+    /// Keep a snapshot of each of the last N weeks that have one [default: 0]
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+
+    /// Keep a snapshot of each of the last N months that have one [default: 0]
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u32>,
+
+    /// Keep a snapshot of each of the last N years that have one [default: 0]
+    #[arg(long, value_name = "N")]
+    keep_yearly: Option<u32>,
+
     /// Run `snapctl drill --archive` for each service this often. Each drill downloads the whole service
     #[arg(long, value_name = "DURATION")]
     drill_every: Option<Duration>,
@@ -99,10 +111,19 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
     settings.every = args.every.unwrap_or(settings.every);
     settings.stale_after = args.stale_after.or(settings.stale_after);
     settings.drill_every = if args.no_drills { None } else { args.drill_every.or(settings.drill_every) };
-    let SetArgs { keep_last, keep_hourly, keep_daily, .. } = *args;
-    let mut change = ArchiveChange { settings, keep_last, keep_hourly, keep_daily, is_dry_run: true };
+    let SetArgs { keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly, .. } = *args;
+    let mut change = ArchiveChange {
+        settings,
+        keep_last,
+        keep_hourly,
+        keep_daily,
+        keep_weekly,
+        keep_monthly,
+        keep_yearly,
+        is_dry_run: true,
+    };
     let mut effect = ArchiveEffect { keep: None, expiring: Vec::new() };
-    if args.dry_run || keep_last.or(keep_hourly).or(keep_daily).is_some() {
+    if args.dry_run || change.names_retention() {
         effect = client.post(routes::CHANGE_ARCHIVE, &change)?;
     }
     if !effect.expiring.is_empty() {
@@ -137,8 +158,17 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
 }
 
 /// Describes a retention, to follow the word "keeps".
-pub(super) fn kept(Keep { keep_last, keep_hourly, keep_daily }: Keep) -> String {
-    format!("the last {keep_last}, {keep_hourly} hourly, {keep_daily} daily and all pinned snapshots")
+pub(super) fn kept(keep: Keep) -> String {
+    let mut text =
+        format!("the last {}, {} hourly, {} daily", keep.keep_last, keep.keep_hourly, keep.keep_daily);
+    for (count, word) in
+        [(keep.keep_weekly, "weekly"), (keep.keep_monthly, "monthly"), (keep.keep_yearly, "yearly")]
+    {
+        if count > 0 {
+            text += &format!(", {count} {word}");
+        }
+    }
+    text + " and all pinned snapshots"
 }
 
 fn report(change: &ArchiveChange, effect: &ArchiveEffect, output: &Output) -> Result<(), Failure> {
@@ -152,6 +182,9 @@ fn report(change: &ArchiveChange, effect: &ArchiveEffect, output: &Output) -> Re
         "keep_last": keep.keep_last,
         "keep_hourly": keep.keep_hourly,
         "keep_daily": keep.keep_daily,
+        "keep_weekly": keep.keep_weekly,
+        "keep_monthly": keep.keep_monthly,
+        "keep_yearly": keep.keep_yearly,
         "prunes": effect.keep.is_some(),
         "expiring": effect.expiring,
         "dry_run": change.is_dry_run,

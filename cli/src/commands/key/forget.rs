@@ -124,7 +124,8 @@ fn check_definitions(config: &Config, kept: &Secrets) -> Result<(), Failure> {
     let what = match after.unreadable().difference(before.unreadable()).next() {
         Some(service) => format!("the key of {service} still needs the old cluster secret"),
         None if after.unreadable_notes() > before.unreadable_notes() => {
-            "the records of exports and removals still need the old cluster secret".to_owned()
+            "the cluster's settings or its records of exports and removals still need the old cluster secret"
+                .to_owned()
         }
         None => return Ok(()),
     };

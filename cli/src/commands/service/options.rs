@@ -71,6 +71,18 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
 
+    /// Keep one snapshot for each of this many weeks [at creation: 0]
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+
+    /// Keep one snapshot for each of this many months [at creation: 0]
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u32>,
+
+    /// Keep one snapshot for each of this many years [at creation: 0]
+    #[arg(long, value_name = "N")]
+    keep_yearly: Option<u32>,
+
     /// Rebase after this many snapshots at the latest [at creation: 200]
     #[arg(long, value_name = "N")]
     rebase_after: Option<u32>,

@@ -123,9 +123,11 @@ pub(super) async fn is_drained(
     match state.hosting.clone().ask(state.cluster.clone(), node, question).await {
         Answer::Report(report) => Ok(report.is_drained),
         Answer::Failed(why) => Err(unanswered(state, node, &why)),
-        Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } | Answer::Role(_) => {
-            Err(unanswered(state, node, "its reply is no report"))
-        }
+        Answer::Untrusted
+        | Answer::Objections(_)
+        | Answer::Offer { .. }
+        | Answer::Role(_)
+        | Answer::Passes(_) => Err(unanswered(state, node, "its reply is no report")),
     }
 }
 
@@ -144,7 +146,11 @@ async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
                 services.extend(report.needs.into_keys());
             }
             Answer::Failed(why) => return Err(unanswered(state, member, &why)),
-            Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } | Answer::Role(_) => {}
+            Answer::Untrusted
+            | Answer::Objections(_)
+            | Answer::Offer { .. }
+            | Answer::Role(_)
+            | Answer::Passes(_) => {}
         }
     }
     let is_unheard = |it: &Definition| it.state == State::Active && !services.contains(&it.name);
@@ -175,7 +181,11 @@ async fn objections(
                 }
             }
             Answer::Failed(why) => return Err(unanswered(state, member, &why)),
-            Answer::Untrusted | Answer::Report(_) | Answer::Offer { .. } | Answer::Role(_) => {}
+            Answer::Untrusted
+            | Answer::Report(_)
+            | Answer::Offer { .. }
+            | Answer::Role(_)
+            | Answer::Passes(_) => {}
         }
     }
     Ok(gravest)

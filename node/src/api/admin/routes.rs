@@ -17,10 +17,12 @@ pub use super::common_cpu::CpuModel;
 use super::doctor::Finding;
 use super::drain::{DrainCall, Draining};
 use super::lifecycle::{ChooseCall, Chosen, Outcome, PowerCall, RollbackCall, TakeOverCall};
+pub use super::notifications::{HeartbeatState, Notifications, NotifyChange, RecipientState};
 pub use super::pins::Pinned;
 use super::report::NodeReport;
 use super::resolve::{ResolveCall, Resolved};
 use super::services::{Changed, CreateProgress, DeleteCall, Editable, ServiceView, SetCall};
+pub use super::time_zone::ClusterZone;
 use super::types::{
     CopyCall, Copying, DeclareLostCall, EventsQuery, GatherCall, GatherProgress, InviteCall, Invited,
     MoveCall, Moving, PushCall, RemoveCall, Removed, ServiceCall,
@@ -140,6 +142,17 @@ routes! {
     DRAIN_PROGRESS: Post<DrainCall, Draining> = "/v1/drain/progress";
     /// Lets a drained node run services again.
     UNDRAIN: Post<DrainCall, Draining> = "/v1/undrain";
+
+    /// Reports the time zone in which retention counts days.
+    TIME_ZONE: Get<(), ClusterZone> = "/v1/time-zone";
+    /// Changes it.
+    SET_TIME_ZONE: Post<String, ClusterZone> = "/v1/time-zone";
+    /// Lists the recipients of notifications, and the state of the heartbeat.
+    NOTIFICATIONS: Get<(), Notifications> = "/v1/notifications";
+    /// Changes them.
+    CHANGE_NOTIFICATIONS: Post<NotifyChange, Notifications> = "/v1/notifications";
+    /// Sends a test message to each recipient.
+    TEST_NOTIFICATIONS: Post<(), Notifications> = "/v1/notifications/test";
 
     /// Lists the services, including deleted ones.
     SERVICES: Get<(), Vec<ServiceView>> = "/v1/services";

@@ -91,6 +91,9 @@ pub(super) fn handlers() -> Handlers {
     handlers.post(routes::COMMON_CPU, super::common_cpu::find);
     handlers.post(routes::REMOVE, membership::remove);
     handlers.post(routes::COLLECT_SERVICE, upkeep::collect_service);
+    handlers.get(routes::TIME_ZONE, super::time_zone::get);
+    handlers.post(routes::SET_TIME_ZONE, super::time_zone::set);
+    super::notifications::register(&mut handlers);
     handlers.post(routes::DRAIN, drain::drain);
     handlers.post(routes::DRAIN_PROGRESS, drain::progress);
     handlers.post(routes::UNDRAIN, drain::undrain);

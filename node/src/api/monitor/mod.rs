@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::alarm::Alarm;
 pub use self::board::Failover;
 pub(crate) use self::board::{Board, Notification, Tracked};
 use self::board::{Member, Now, STALE_MS};
@@ -75,6 +76,7 @@ pub(crate) struct Monitor {
     sampled: Mutex<Sampled>,
     /// The thread that lists restore points holds this lock, so that a hung disk blocks only one thread.
     listing: Arc<tokio::sync::Mutex<()>>,
+    pub(super) deliveries: notify::Deliveries,
 }
 
 impl Monitor {
@@ -96,7 +98,7 @@ pub(crate) async fn run(state: Arc<AdminState>, cancel: CancellationToken) {
             delivery
         )
     };
-    cancel.run_until_cancelled(work).await;
+    cancel.run_until_cancelled(Box::pin(work)).await;
 }
 
 /// Asks all services at once, so that one that hangs does not hide the others.

@@ -9,6 +9,7 @@ use sustain_store::BadPack;
 use super::concern::{Concern, Impact, listed};
 use crate::api::admin::AdminState;
 use crate::api::admin::capacity::host_warnings;
+use crate::api::notify::{apprise, heartbeat};
 use crate::definitions::State;
 
 /// Lists the concerns, given the state of replication, the damaged packs and the services that have a verdict.
@@ -53,6 +54,43 @@ pub(crate) fn node_concerns(
         None => "The archive needs attention.".to_owned(),
     };
     all.extend(state.archiver.problems().into_iter().map(|detail| fault(&what, detail)));
+    all.extend(of_settings(state));
+    all
+}
+
+/// Lists what keeps the cluster's settings from taking effect on this node.
+fn of_settings(state: &AdminState) -> Vec<Concern> {
+    let mut all = Vec::new();
+    let calendar = state.store.calendar();
+    if !calendar.is_known() {
+        let detail =
+            format!("this node lacks the time zone {}; install tzdata, and restart it", calendar.name());
+        all.push(fault("This node counts days in UTC.", detail));
+    }
+    let what = "This node cannot send notifications.";
+    if !state.definitions.recipients().all.is_empty() && !apprise::is_installed() {
+        all.push(fault(what, "this node cannot send notifications; run `apt install apprise`".to_owned()));
+    }
+    for (recipient, waiting, why) in state.monitor.deliveries.failures() {
+        let waiting = counted(waiting as u64, "notification waits", "notifications wait");
+        all.push(fault(
+            what,
+            format!("{waiting} for {recipient}: {why}; `snapctl notify test` shows the cause"),
+        ));
+    }
+    // These must not fail the check, on which the heartbeat depends.
+    if state.monitor.deliveries.heartbeat_failure.lock().is_some() {
+        all.push(Concern::new(
+            Impact::Remark,
+            "The heartbeat cannot be fetched.",
+            "The node's log has the cause.",
+        ));
+    }
+    if state.definitions.heartbeat().is_some_and(|it| heartbeat::is_paused(state, &it)) {
+        let next = "Continue it if the former cluster is gone.";
+        let concern = Concern::new(Impact::Remark, "The heartbeat is paused since the recovery.", next);
+        all.push(concern.command("snapctl notify heartbeat --resume"));
+    }
     all
 }
 

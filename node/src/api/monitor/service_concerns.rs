@@ -96,7 +96,7 @@ pub(super) fn application(service_health: &Sample, primary: &Primary) -> Vec<Con
         let what = "The guest can hardly write, because the nodes have too little space to save more.";
         let next = "Free space on the nodes. Or stop the uploads, and delete data with `snapctl exec`, followed by \
                     `sync` and `fstrim`. Retained snapshots keep deleted data, unless `snapctl service set` lowers \
-                    `--keep-hourly` and `--keep-daily`. Then:";
+                    `--keep-hourly`, `--keep-daily` and any longer rule. Then:";
         all.push(
             Concern::new(Impact::Impairment, what, next)
                 .command(format!("snapctl gc {}", service_health.service)),

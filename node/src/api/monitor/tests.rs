@@ -520,7 +520,8 @@ fn a_slow_upload_or_health_check_is_no_outage() {
     assert_eq!(notified(&[(&empty, 3_600), (&db("failed"), 400)]), [Alarm::Down]);
     assert_eq!(notified(&[(&db("healthy"), 60), (&empty, 60)]), [Alarm::Down]);
     assert_eq!(notified(&[(&compose("working\n[]\n"), 400)]), [Alarm::Down]);
-    let (starting, failed) = (db("starting"), db("failed"));
+    let starting = db("starting");
+    let failed = db("failed");
     assert_eq!(notified(&[(&starting, 5), (&failed, 2)].repeat(60)), [Alarm::Down], "a crash loop");
 }
 

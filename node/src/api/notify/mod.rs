@@ -1,37 +1,58 @@
-//! Runs the node's `notify` program for each notification, one at a time and in order.
+//! Sends each notification to the node's `notify` program and to the cluster's recipients, and fetches the heartbeat.
+
+pub(super) mod apprise;
+pub(super) mod heartbeat;
+mod outbox;
+mod program;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
-use tokio::process::Command;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
+use self::apprise::Message;
+use self::outbox::Outbox;
 use super::admin::AdminState;
 use super::monitor::Notification;
-use crate::events::Happening;
-use crate::service::run_hook;
+use crate::clock::{self, Monotonic};
 
 /// Notifications that may wait for the program. Further ones are logged and dropped.
 const QUEUE_MAX: usize = 64;
 
-/// How long the program may run: enough for a mail server or web hook that is slow to answer.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// The time between two looks for messages that are due.
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The program's standard input.
-#[derive(Serialize)]
-struct Input<'a> {
-    cluster: &'a str,
-    node: &'a str,
-    #[serde(flatten)]
-    notification: &'a Notification,
+/// What this node has not delivered yet, and the outcome of its last heartbeat.
+#[derive(Debug, Default)]
+pub(crate) struct Deliveries {
+    outbox: Mutex<Outbox<Message>>,
+    pub(super) heartbeat_failure: Mutex<Option<String>>,
 }
 
-pub(super) struct Queue(mpsc::Sender<Notification>);
+impl Deliveries {
+    /// The recipients to which the last attempt has failed, each with the number of waiting messages and the cause.
+    pub(super) fn failures(&self) -> Vec<(String, usize, String)> {
+        self.outbox.lock().failures()
+    }
+}
+
+pub(super) struct Queue {
+    state: Arc<AdminState>,
+    program: mpsc::Sender<Notification>,
+}
 
 impl Queue {
     pub(super) fn push(&self, notification: Notification) {
-        if let Err(mpsc::error::TrySendError::Full(dropped)) = self.0.try_send(notification) {
+        // A node that is alone cannot tell whether any other has the recipients.
+        if notification.is_reporter || notification.verdict.is_none() {
+            let message = Message::of(&self.state, &notification);
+            for recipient in self.state.definitions.recipients().all {
+                self.state.monitor.deliveries.outbox.lock().push(&recipient.name, message.clone());
+            }
+        }
+        if let Err(mpsc::error::TrySendError::Full(dropped)) = self.program.try_send(notification) {
             tracing::warn!("the notify program is too slow; dropping a notification: {}", dropped.message);
         }
     }
@@ -39,44 +60,46 @@ impl Queue {
 
 /// Returns the queue, and the work that empties it.
 pub(super) fn start(state: Arc<AdminState>) -> (Queue, impl Future<Output = ()>) {
-    let (sender, mut queue) = mpsc::channel(QUEUE_MAX);
-    (Queue(sender), async move {
-        while let Some(notification) = queue.recv().await {
-            deliver(&state, &notification).await;
-        }
+    let (program, mut queue) = mpsc::channel(QUEUE_MAX);
+    (Queue { state: state.clone(), program }, async move {
+        let run_program = async {
+            while let Some(notification) = queue.recv().await {
+                program::deliver(&state, &notification).await;
+            }
+        };
+        tokio::join!(run_program, send(&state), heartbeat::run(&state));
     })
 }
 
-async fn deliver(state: &AdminState, notification: &Notification) {
-    let Some((program, arguments)) = state.config.notify.split_first() else { return };
-    let (cluster, node) = (&*state.config.cluster, &*state.config.name);
-    let verdict = notification.verdict.as_ref();
-    let service = verdict.map_or("", |verdict| verdict.service.as_str());
-    let event: &str = notification.event.into();
-    let mut command = Command::new(program);
-    // In a group of its own, so that a timeout also ends the programs that a script has started.
-    command.args(arguments).process_group(0).envs([
-        ("SUSTAIN_EVENT", event),
-        ("SUSTAIN_MESSAGE", &notification.message),
-        ("SUSTAIN_CLUSTER", cluster),
-        ("SUSTAIN_NODE", node),
-        ("SUSTAIN_SERVICE", service),
-        ("SUSTAIN_SAFETY", verdict.map_or("", |verdict| verdict.safety.as_str())),
-        ("SUSTAIN_PRIMARY", notification.primary.as_deref().unwrap_or_default()),
-        ("SUSTAIN_PREVIOUS_PRIMARY", notification.previous_primary.as_deref().unwrap_or_default()),
-        ("SUSTAIN_REPORTER", if notification.is_reporter { "1" } else { "0" }),
-    ]);
-    let outcome = match serde_json::to_string(&Input { cluster, node, notification }) {
-        Ok(input) => run_hook(command, Some((input + "\n").as_bytes()), TIMEOUT).await,
-        Err(error) => Err(error.to_string()),
-    };
-    match outcome {
-        Ok(()) => tracing::info!(service, event, "sent a notification"),
-        Err(why) => {
-            let what = format!("the notify program {program} failed for `{event}`: {why}");
-            state
-                .events
-                .add(Happening::Problem { service: verdict.map(|verdict| verdict.service.clone()), what });
+/// Empties the outbox for ever. A slow recipient delays no other.
+async fn send(state: &AdminState) {
+    let clock = Monotonic::start();
+    let outbox = &state.monitor.deliveries.outbox;
+    let mut ticks = clock::shared_ticks(SEND_INTERVAL);
+    let mut sending = JoinSet::new();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            Some(Ok((name, outcome))) = sending.join_next() => {
+                let name: String = name;
+                match &outcome {
+                    Ok(()) => tracing::info!(recipient = name, "sent a notification"),
+                    Err(why) => tracing::warn!(recipient = name, "cannot send a notification yet: {why}"),
+                }
+                outbox.lock().finish(clock.now_ms(), &name, outcome);
+            }
+        }
+        if outbox.lock().is_empty() {
+            continue;
+        }
+        let recipients = state.definitions.recipients().all;
+        outbox.lock().retain(|name| recipients.iter().any(|it| it.name == name));
+        for recipient in recipients {
+            let Some(message) = outbox.lock().begin(clock.now_ms(), &recipient.name) else { continue };
+            sending.spawn(async move {
+                let outcome = apprise::send(&recipient.url, &message).await;
+                (recipient.name, outcome.map_err(|error| error.to_string()))
+            });
         }
     }
 }

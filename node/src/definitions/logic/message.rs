@@ -6,6 +6,7 @@ use sustain_proto::{Format, KeyId, ServiceName, bounded};
 use super::authority::Credentials;
 use super::fact::{Fact, Hash};
 use super::ledger::Ledger;
+use super::settings::RecordKey;
 use crate::definitions::limits;
 
 pub(crate) const FORMAT: Format =
@@ -29,6 +30,8 @@ pub(crate) enum Request {
     Pull,
     /// Asks what the peer holds of one name.
     Report(ServiceName),
+    /// Asks for the keys of the cluster's recipients. Only a node without the cluster's secret needs them.
+    RecordKeys,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,8 @@ pub(crate) enum Response {
     },
     Pulled,
     Report(Report),
+    /// The list is empty if the peer may not know the recipients.
+    RecordKeys(#[serde(deserialize_with = "bounded::list::<_, _, { limits::HEADS_MAX }>")] Vec<RecordKey>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

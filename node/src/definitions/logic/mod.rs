@@ -6,6 +6,7 @@ pub(super) mod ledger;
 pub(super) mod message;
 pub(super) mod notes;
 pub(super) mod revise;
+pub(super) mod settings;
 #[cfg(test)]
 mod tests;
 pub(super) mod view;

@@ -80,6 +80,26 @@ impl Author<'_> {
         self.sign(id, Content::Settings(settings), &[])
     }
 
+    /// Replaces a record of the cluster's settings. An edit that `is_chosen` outranks a concurrent one that is not.
+    pub(crate) fn setting(
+        &self,
+        id: ServiceId,
+        text: String,
+        secrets: &[Secret],
+        is_chosen: bool,
+    ) -> Result<Facts, DefinitionError> {
+        let before = winner(self.ledger.heads(self.name, id));
+        let settings = Settings {
+            stage: Stage::Active,
+            text,
+            creator: self.node,
+            created_ms: self.now_ms,
+            version: before.map_or(0, |(_, it)| it.version).saturating_add(1),
+            agreed: u64::from(is_chosen),
+        };
+        self.sign(id, Content::Settings(settings), secrets)
+    }
+
     /// The definition that `target` names, if it is still the current one.
     pub(crate) fn current(&self, target: &Target) -> Result<&Definition, DefinitionError> {
         let name = self.name.clone();

@@ -14,6 +14,7 @@ use crate::definitions::logic::authority::{Credentials, Signer, unwrap};
 use crate::definitions::logic::fact::{Clock, Content, Key, KeyStage, Revision, ServiceId, Settings, Stage};
 use crate::definitions::logic::ledger::{Heads, Ledger};
 use crate::definitions::logic::message::{self, Cursor, FORMAT, Report, Request, Response};
+use crate::definitions::logic::settings::RecordKey;
 use crate::definitions::logic::view::{View, hash_of_ids};
 use crate::frozen;
 
@@ -71,6 +72,15 @@ fn files_are_frozen() {
     assert_eq!(unwrap(&signers(), &record.heads[0]), [SECRET]);
     assert_eq!((record.name, record.id, record.heads, record.freed), (name(), ID, heads(), freed));
     assert_eq!(files.read_authorities(), authorities);
+}
+
+#[test]
+fn the_messages_of_version_9_are_frozen() {
+    let key = RecordKey::of(&Secret::from_bytes([1; 32]));
+    assert_eq!(encode(FORMAT, &Request::RecordKeys).unwrap().last(), Some(&4));
+    let response = encode(FORMAT, &Response::RecordKeys(vec![key])).unwrap();
+    let derived = blake3::derive_key("sustain 2027 cluster setting key v1", &[1; 32]);
+    assert!(response.ends_with(&[&[4, 1][..], &derived].concat()));
 }
 
 #[test]

@@ -214,7 +214,8 @@ fn decide(
 ) -> Result<Decision, RebaseError> {
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = state.lineage(&promoted.manifest.service);
-    let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
+    let calendar = catalog.calendar.lock().clone();
+    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, lineage };
     Ok(Decision::decide(state, promoted, goal, rules, sparing))
 }
 

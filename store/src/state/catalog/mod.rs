@@ -33,6 +33,7 @@ use super::journal::contents::{Changes, Contents};
 use super::journal::{Journal, Updates};
 use super::keys::Keys;
 use super::packs::PackStore;
+use crate::calendar::Calendar;
 use crate::error::{BadFile, Fault};
 use crate::limits;
 use crate::state::capabilities::EnabledCapabilities;
@@ -63,6 +64,7 @@ pub(crate) struct Catalog {
     pub(crate) layout: Layout,
     pub(crate) keys: Arc<Keys>,
     pub(crate) capabilities: EnabledCapabilities,
+    pub(crate) calendar: Mutex<Calendar>,
     pub(crate) pack_store: PackStore,
     committing: Mutex<()>,
     journal: Mutex<Journal>,
@@ -92,6 +94,7 @@ impl Catalog {
             layout: pack_store.layout.clone(),
             keys: pack_store.keys.clone(),
             capabilities: EnabledCapabilities::read(pack_store.disk.clone(), pack_store.layout.root()),
+            calendar: Mutex::default(),
             lost: Lost::new(pack_store.layout.clone(), bad_files),
             pack_store,
             committing: Mutex::default(),

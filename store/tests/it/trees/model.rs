@@ -97,7 +97,7 @@ impl World {
         let all = self.store.snapshots(None).unwrap();
         let options = RebaseOptions {
             promote: Some(all[all.len().saturating_sub(self.pick(&[1, 1, 1, 2, 3, 6]))].id),
-            retention: Retention { keep_last: self.pick(&[0, 1, 3]), keep_hourly: 2, keep_daily: 0 },
+            retention: Retention { keep_last: self.pick(&[0, 1, 3]), keep_hourly: 2, ..Retention::NOTHING },
             now_ms: u64::MAX,
             policy: RebasePolicy { dead_percent: self.pick(&[0, 30, 100]), ..RebasePolicy::default() },
             is_followed: self.random.random(),

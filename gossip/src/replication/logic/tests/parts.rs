@@ -62,7 +62,8 @@ fn unavailable_parts_do_not_count_as_pending() {
 #[test]
 fn the_last_packs_of_a_replaced_primary_are_not_reported_as_unavailable() {
     let mut node = Node::in_cluster(3, 5, ReplicatorConfig::default());
-    let (failed, next) = (term(1, 9), term(2, 1));
+    let failed = term(1, 9);
+    let next = term(2, 1);
     let last = vec![entry(failed, 1, 100, vec![pack(1), pack(2)])];
     node.offer_catalog(1, &Node::new(9, ReplicatorConfig::default()).retain(failed, 1, last), |_| {});
     node.wait(200_000);

@@ -113,6 +113,7 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     spec.check_change(&old).map_err(refused)?;
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
+    preflight::readable(&state, &spec)?;
     preflight::ports(&state, &settings)?;
     // A service from an earlier release may hide its clients already.
     if old.settings().address_refusal().is_none()

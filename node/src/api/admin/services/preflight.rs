@@ -38,6 +38,7 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
     let settings = local(state, spec);
     name_is_free(state, name).await?;
     consent(state, &settings, None)?;
+    readable(state, spec)?;
     lan(state, &settings)?;
     ports(state, &settings)?;
     if let Some(why) = spec.settings().address_refusal() {
@@ -45,6 +46,15 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
     }
     members(state, &settings).await?;
     host(state, &settings).await?.map(drop).map_err(|error| cannot_run(name, &error_chain(&error)))
+}
+
+/// Fails if a member may be too old to read the definition.
+pub(super) fn readable(state: &AdminState, spec: &ServiceSpec) -> Result<(), Failure> {
+    let options = &spec.options;
+    if options.keep_weekly.or(options.keep_monthly).or(options.keep_yearly).is_some() {
+        state.definitions.require_upgrade()?;
+    }
+    Ok(())
 }
 
 /// The settings on this node.
