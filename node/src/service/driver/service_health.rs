@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use sustain_failover::Role;
 use sustain_failover::pacing::{PaceCause, Stretch};
+use sustain_failover::space::Level;
 use sustain_failover::throttle::ThrottleCause;
 use sustain_proto::wire::{HealthReport, Heartbeat, PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, Term};
@@ -17,6 +18,16 @@ use crate::service::types::service_health::{Primary, Replication, ServiceHealth,
 use crate::service::types::{ConditionBits, Flag, Life, ProblemKind, Problems};
 
 impl Driver {
+    /// Counts the members whose disks are in trouble. One that is down to its reserve may still follow the log, but
+    /// the guest could hardly write once a majority needed it.
+    fn sick_members(&self, now_ms: u64) -> usize {
+        let lacks_room = |level: Option<Level>| level.is_some_and(|level| level.spare_bytes() == 0);
+        let peers = self.machine.views(now_ms).filter(|(peer, view)| {
+            view.readiness.is_full || lacks_room(self.cx.notes.get(peer).and_then(|notes| notes.space))
+        });
+        peers.count() + usize::from(self.host.disk_trouble().is_some() || lacks_room(self.host.level()))
+    }
+
     /// The problems that the jobs have raised, and the two for which the status has fields of their own.
     fn problems(&self) -> Problems {
         let now_ms = self.cx.now_ms();
@@ -247,7 +258,7 @@ impl Driver {
             reachable: self.machine.reachable() + 1,
             stores: self.machine.storing_peers(),
             reachable_stores: self.machine.reachable_stores(),
-            sick: self.machine.sick_peers(now_ms) + usize::from(self.host.disk_trouble().is_some()),
+            sick: self.sick_members(now_ms),
             pause_us: primary.as_ref().and_then(|primary| self.current_health_report(primary.term).pause_us),
             primary,
             established,

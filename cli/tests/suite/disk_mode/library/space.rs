@@ -211,6 +211,19 @@ fn guest_writes_only_what_a_majority_can_store() {
     });
 }
 
+/// Regression test: the service was called safe, but the guest could not write after the loss of another node.
+#[test]
+fn guest_is_not_called_safe_while_one_of_three_pcs_is_down_to_its_reserve() {
+    in_namespaces(|| {
+        let library = Library::on_pcs(&[400; 3], "disk");
+        leave_free(&library.disks[2], 40);
+        let is_at_risk = || (0..3).all(|node| library.counter.safety(node) == "at-risk").then_some(());
+        try_wait(Duration::from_secs(30), "the risk", is_at_risk).unwrap();
+        leave_free(&library.disks[2], 400);
+        library.wait_until_pcs_are_safe();
+    });
+}
+
 /// Regression test: the standby could not record the catalog that would have let it drop its obsolete packs.
 #[test]
 #[ignore = "make test-library runs it"]
