@@ -9,6 +9,7 @@ use sustain_proto::wire::RunRecord;
 use sustain_proto::{Held, NodeId, Term};
 
 use super::ledger::{LOG_ABANDONED, LOG_RECOVERED, Ledger, Run, live};
+use super::views::backs;
 use crate::Machine;
 use crate::synchronous::{Elected, Purpose};
 
@@ -123,9 +124,12 @@ impl Machine {
         }
     }
 
-    /// Whether a takeover has recovered the log of this term. Its snapshots then have nothing worth returning to.
-    pub fn has_recovered_log(&self, term: Term) -> bool {
-        self.branches.ledger.get(term).observed_seq == LOG_RECOVERED
+    /// Whether an idle branch of `term` has nothing worth returning to: a takeover has recovered its log, and its node
+    /// backs the `running` term. Only that node's records show whether it had traffic after the end of its log.
+    pub fn is_covered_by_log(&self, now_ms: u64, term: Term, running: Term) -> bool {
+        let is_heard = term.node == self.config.node
+            || self.views(now_ms).any(|(node, view)| node == term.node && backs(view, running));
+        is_heard && self.branches.ledger.get(term).observed_seq == LOG_RECOVERED
     }
 
     /// The fates of the logs before that of the primary, once that has completed its takeover.

@@ -50,7 +50,7 @@ impl Views {
     }
 }
 
-fn backs(view: &View, term: Term) -> bool {
+pub(super) fn backs(view: &View, term: Term) -> bool {
     view.backs_primary && view.primary.is_some_and(|primary| primary.run() == term.run())
 }
 

@@ -284,6 +284,24 @@ fn logged_writes_survive_the_takeover_by_a_node_that_has_missed_the_whole_log() 
 }
 
 #[test]
+fn a_recovered_log_covers_a_branch_only_once_its_node_is_heard() {
+    let mut cluster = Cluster::synchronous(0, 3);
+    let former = cluster.only_primary();
+    let term = cluster.machine(former).following().unwrap();
+    let is_covered = |cluster: &Cluster| {
+        let machine = cluster.machine(cluster.only_primary());
+        machine.is_covered_by_log(cluster.now_ms, term, machine.following().unwrap())
+    };
+    assert!(!is_covered(&cluster));
+    cluster.kill(former);
+    cluster.write_for(20_000);
+    assert!(!is_covered(&cluster));
+    cluster.start(former);
+    cluster.write_for(10_000);
+    assert!(is_covered(&cluster));
+}
+
+#[test]
 fn a_drained_pc_resumes_its_service_while_the_other_pc_is_behind() {
     let mut cluster = Cluster::synchronous(0, 3);
     cluster.kill(1);

@@ -194,7 +194,8 @@ impl Resolver {
         let expired =
             self.idle.expired(cx.now_ms(), merger.heads.iter().filter(is_idle).map(|head| head.held));
         // A handover in a logged mode often leaves such a branch, with the guest's memory and all data of that time.
-        let is_covered = |head: &&Head| is_idle(head) && machine.has_recovered_log(head.held.term);
+        let is_covered =
+            |head: &&Head| is_idle(head) && machine.is_covered_by_log(cx.now_ms(), head.held.term, term);
         let idle = merger.heads.iter().filter(|head| expired.contains(&head.held) || is_covered(head));
         let heads: Vec<Head> = pinned.chain(idle).copied().collect();
         if heads.is_empty() || !merger.enter(term).is_idle() {
