@@ -4,7 +4,7 @@ use crate::history::Histories;
 use crate::http::{field, without_foreign_names};
 use crate::layout::{Object, SeriesName};
 use crate::location::{Credentials, Location, Place};
-use crate::policy::Policy;
+use crate::policy::Stored;
 use crate::record;
 
 /// Parses the input as a name, as credentials, as an error document, as a listing, as a record, and as a location with
@@ -34,7 +34,7 @@ pub fn texts(input: &[u8]) {
     assert!(!field(&text, "Code").contains('<'));
     assert!(without_foreign_names(&text).len() <= text.len());
     let hashed = record::with_hash(&text);
-    let _ = record::decode::<Policy>(hashed.as_bytes());
+    let _ = record::decode::<Stored>(hashed.as_bytes());
     let histories: Histories = record::decode(hashed.as_bytes()).unwrap_or_default();
     assert!(
         histories.clone().with_summary(serde_json::from_str(&text).ok()).all().len() >= histories.all().len()

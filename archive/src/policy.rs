@@ -85,6 +85,31 @@ pub(crate) struct Policy {
     time_zones: Calendar,
 }
 
+/// The forms of a record. Release 0.4 would ignore weeks, months and years, so a record with those has a form that it
+/// takes for damage. It then prunes nothing.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Stored {
+    LongTerm { long_term: Policy },
+    Plain(Policy),
+}
+
+impl Stored {
+    const fn of(policy: Policy) -> Self {
+        if policy.keep.retention().is_long_term() {
+            Self::LongTerm { long_term: policy }
+        } else {
+            Self::Plain(policy)
+        }
+    }
+
+    fn into_policy(self) -> Policy {
+        match self {
+            Self::LongTerm { long_term: policy } | Self::Plain(policy) => policy,
+        }
+    }
+}
+
 /// The records of all clusters, each with the node after which it is named. A damaged one has no policy.
 #[derive(Debug)]
 pub struct Policies(Vec<(NodeId, Option<Policy>)>);
@@ -104,7 +129,7 @@ impl Policies {
             }
             match record::read(bucket, &listed.name) {
                 Err(ArchiveError::Damaged { .. }) => all.push((node, None)),
-                policy => all.push((node, policy?)),
+                stored => all.push((node, stored?.map(Stored::into_policy))),
             }
         }
         Ok(Self(all))
@@ -146,7 +171,7 @@ impl Policies {
         if names.is_empty() {
             names.push(node);
         }
-        let policy = Policy { members: members.clone(), keep, time_zones: calendar.clone() };
+        let policy = Stored::of(Policy { members: members.clone(), keep, time_zones: calendar.clone() });
         names.iter().try_for_each(|name| record::write(bucket, &format!("{DIRECTORY}/{name}"), &policy))
     }
 }
@@ -159,22 +184,22 @@ mod tests {
     fn the_record_is_frozen() {
         let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3, ..Keep::NOTHING };
         let members = Members::from([NodeId::from_bytes([0x11; 32])]);
-        let policy = Policy { members, keep, time_zones: Calendar::UTC };
-        let text = record::with_hash(&serde_json::to_string(&policy).unwrap());
+        let policy = Policy { members: members.clone(), keep, time_zones: Calendar::UTC };
+        let text = record::with_hash(&serde_json::to_string(&Stored::of(policy)).unwrap());
         let bytes = crate::frozen::assert_bytes("archive-retention", &[text.into_bytes()]).remove(0);
-        let read: Policy = record::decode(&bytes).unwrap();
-        assert_eq!((read.members, read.keep), (policy.members, keep));
+        let read = record::decode::<Stored>(&bytes).unwrap().into_policy();
+        assert_eq!((read.members, read.keep), (members, keep));
         assert_eq!(DIRECTORY, "retention");
     }
 
     #[test]
     fn the_record_with_long_periods_and_a_zone_is_frozen() {
         let text = concat!(
-            r#"{"members":[],"keep_last":1,"keep_hourly":2,"keep_daily":3,"keep_weekly":4,"keep_monthly":5,"#,
-            r#""keep_yearly":6,"time_zones":[{"name":"Europe/Rome","since_ms":7}]}"#
+            r#"{"long_term":{"members":[],"keep_last":1,"keep_hourly":2,"keep_daily":3,"keep_weekly":4,"#,
+            r#""keep_monthly":5,"keep_yearly":6,"time_zones":[{"name":"Europe/Rome","since_ms":7}]}}"#
         );
-        let read: Policy = serde_json::from_str(text).unwrap();
+        let read = serde_json::from_str::<Stored>(text).unwrap().into_policy();
         assert_eq!((read.keep.retention().total(), read.time_zones.name()), (21, "Europe/Rome"));
-        assert_eq!(serde_json::to_string(&read).unwrap(), text);
+        assert_eq!(serde_json::to_string(&Stored::of(read)).unwrap(), text);
     }
 }

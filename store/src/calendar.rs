@@ -47,7 +47,7 @@ impl Calendar {
         self.0.last().map_or("UTC", |(change, _)| &change.name)
     }
 
-    /// Whether this machine has the rules of the present zone. Without them, it counts days in UTC.
+    /// Whether this machine has the rules of the present zone. Without them, it cannot tell where days end.
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.0.last().is_none_or(|(_, zone)| zone.is_some())

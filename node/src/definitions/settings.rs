@@ -43,7 +43,7 @@ fn add_zone(author: &Author<'_>, zone: String, is_chosen: bool) -> Result<Facts,
     let Some(last) = all.last() else {
         return write_zones(author, &[ZoneChange { name: zone, since_ms: author.now_ms }], is_chosen);
     };
-    if !is_chosen || last.name == zone {
+    if !is_chosen {
         return Ok(Vec::new());
     }
     all.push(ZoneChange { name: zone, since_ms: author.now_ms.max(last.since_ms.saturating_add(1)) });
@@ -177,7 +177,9 @@ impl Definitions {
 
     /// The keys of the recipients, for a peer that has asked for them.
     pub(super) fn record_keys_for(&self, peer: NodeId) -> Vec<RecordKey> {
-        if !self.can_author() || !self.may_notify(peer) {
+        // A node that has just been removed counts as a witness.
+        let is_member = |cluster: Cluster| cluster.peers().iter().any(|status| status.peer.id == peer);
+        if !self.can_author() || !self.may_notify(peer) || !self.cluster().is_ok_and(is_member) {
             return Vec::new();
         }
         let values = self.0.open::<Recipients>(&self.0.heads_of_setting(RECIPIENTS));

@@ -130,8 +130,13 @@ impl Retention {
         let last = usize::try_from(self.keep_last).unwrap_or(usize::MAX);
         let rule = if *self == Self::EVERYTHING { Rule::KeepAll } else { Rule::KeepLast };
         newest_first.iter().take(last).for_each(|snapshot| keep(snapshot.id, rule));
+        let mut rules = *self;
+        // Any hour may be the last of its day.
+        if !calendar.is_known() && (self.keep_daily > 0 || self.is_long_term()) {
+            rules.keep_hourly = u32::MAX;
+        }
         for (zone, until_ms) in calendar.zones() {
-            for (rule, count) in self.periods() {
+            for (rule, count) in rules.periods() {
                 let count = usize::try_from(count).unwrap_or(usize::MAX);
                 let mut seen = BTreeSet::new();
                 for snapshot in &newest_first {
@@ -257,6 +262,15 @@ mod tests {
         );
         let yearly = Retention { keep_yearly: 2, ..Retention::NOTHING };
         live(&mut branch, yearly, &zone("America/New_York", 0), "2027-06-01T00:00Z", "2027-06-01T01:00Z");
+        assert_eq!(times(&branch), ["2027-01-01 04:30", "2027-06-01 00:30"]);
+    }
+
+    #[test]
+    fn a_machine_that_lacks_the_zone_keeps_the_last_snapshot_of_the_year() {
+        let retention = Retention { keep_yearly: 2, ..Retention::NOTHING };
+        let unknown = Calendar::from(vec![ZoneChange { name: "America/Later".to_owned(), since_ms: 0 }]);
+        let mut branch = vec![dated(1, time_ms("2027-01-01T04:30Z"))];
+        live(&mut branch, retention, &unknown, "2027-06-01T00:00Z", "2027-06-01T01:00Z");
         assert_eq!(times(&branch), ["2027-01-01 04:30", "2027-06-01 00:30"]);
     }
 

@@ -65,7 +65,10 @@ fn of_settings(state: &AdminState) -> Vec<Concern> {
     if !calendar.is_known() {
         let detail =
             format!("this node lacks the time zone {}; install tzdata, and restart it", calendar.name());
-        all.push(fault("This node counts days in UTC.", detail));
+        all.push(fault(
+            "This node lacks the cluster's time zone, so it keeps a snapshot of every hour.",
+            detail,
+        ));
     }
     let what = "This node cannot send notifications.";
     if !state.definitions.recipients().all.is_empty() && !apprise::is_installed() {
