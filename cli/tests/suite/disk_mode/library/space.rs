@@ -216,7 +216,8 @@ fn guest_writes_only_what_a_majority_can_store() {
 fn guest_is_not_called_safe_while_one_of_three_pcs_is_down_to_its_reserve() {
     in_namespaces(|| {
         let library = Library::on_pcs(&[400; 3], "disk");
-        leave_free(&library.disks[2], 40);
+        // Root may use 16 MiB more, which is still within the reserve. Downloads stop only at 24 MiB.
+        leave_free(&library.disks[2], 28);
         let is_at_risk = || (0..3).all(|node| library.counter.safety(node) == "at-risk").then_some(());
         try_wait(Duration::from_secs(30), "the risk", is_at_risk).unwrap();
         leave_free(&library.disks[2], 400);
