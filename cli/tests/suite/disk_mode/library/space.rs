@@ -251,21 +251,24 @@ fn guest_frees_its_deleted_data_after_moves() {
     in_namespaces(|| {
         let mut library = Library::on_pcs(&[900, 900], "disk");
         library.write_mib(0..96);
-        // About every second move leaves a branch.
+        // On a busy machine, about every second move leaves a branch.
         for node in ["node-2", "node-1"].repeat(3) {
             library.run(&["move", SERVICE, node]);
             library.wait_until_pcs_are_safe();
         }
         library.delete_mib(0..96);
-        let is_freed = || {
+        let has_one_head = || {
             library.collect();
             let report = library.run(&["gc", SERVICE, "--dry-run"]);
             let stays = report["services"][0]["stays"].as_array().unwrap();
-            let heads = stays.iter().filter(|it| it["why"].to_string().contains("head")).count();
-            let is_small = |disk: &Disk| space(&disk.outside_path().join("store/packs")) < 40 * MIB;
-            (heads == 1 && library.disks.iter().all(is_small)).then_some(())
+            (stays.iter().filter(|it| it["why"].to_string().contains("head")).count() == 1).then_some(())
         };
-        try_wait(Duration::from_secs(40), "the space", is_freed).unwrap();
+        try_wait(Duration::from_secs(40), "a single head", has_one_head).unwrap();
+        library.counter.until("the space", || {
+            library.collect();
+            let is_small = |disk: &Disk| space(&disk.outside_path().join("store/packs")) < 40 * MIB;
+            library.disks.iter().all(is_small).then_some(())
+        });
     });
 }
 
