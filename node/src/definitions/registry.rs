@@ -419,7 +419,9 @@ impl Shared {
     /// Recomputes the view of a name, passes its keys or the calendar to the store, and reports new conflicts.
     fn interpret(&self, known: &mut Known, name: &ServiceName) {
         let view = known.ledger.namesakes(name).map(|it| View::of(it, &self.signers)).unwrap_or_default();
-        if let Some(records) = known.ledger.namesakes(name).filter(|_| name.as_str() == settings::NAME) {
+        if name.as_str() == settings::NAME
+            && let Some(records) = known.ledger.namesakes(name)
+        {
             self.store.set_calendar(super::settings::calendar(records));
         }
         self.store.ban_keys(view.purged.values().flatten().copied());
