@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use sustain_proto::{
-    CapabilitySet, ChunkId, Cut, GroupList, GroupValue, KeyId, Lineage, LostChunks, Manifest, NodeId, PackId,
+    CapabilitySet, ChunkId, Cut, GroupList, GroupValue, KeyId, LostChunks, Manifest, NodeId, PackId,
     PackPage, PackRef, PinName, ServiceName, Sheet, SnapshotId, StoreFormat,
 };
 
@@ -22,6 +22,7 @@ use crate::fragments::error::FragmentError;
 use crate::fragments::sweep::FragmentsFreed;
 use crate::gc::collect::{self, PreparedGc, UnlistedReport};
 use crate::gc::estimate::{self, RebaseEstimate};
+use crate::gc::holds::KnownBranches;
 use crate::gc::key_rotation::{self, ChangeKeyError, ServiceKeys};
 use crate::gc::named_pins::{self, NamedPin, PinError, RemovedPins};
 use crate::gc::policy::Growth;
@@ -421,11 +422,11 @@ impl Store {
         foreign::open_records(run, stored)
     }
 
-    /// Tells the store where a service's terms branched off, replacing what it was told before. The store itself
-    /// knows only the terms of its own snapshots; without the others, it may mistake an ancestor for a head and keep
-    /// it.
-    pub fn know_lineage(&self, service: &ServiceName, lineage: Lineage) {
-        self.parts.catalog.know_lineage(service, lineage);
+    /// Tells the store where a service's terms branched off and which heads were merged, replacing what it was told
+    /// before. The store itself knows only what its own snapshots record; without the rest, it may mistake an ancestor
+    /// for a head and keep it.
+    pub fn know_branches(&self, service: &ServiceName, branches: KnownBranches) {
+        self.parts.catalog.know_branches(service, branches);
     }
 
     /// Declares the snapshots and packs of a service that the caller relies on, replacing the previous declaration.

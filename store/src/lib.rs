@@ -63,7 +63,7 @@ pub use fragments::table::KeptManifest;
 pub use fragments::{Fragments, StoredSheet};
 pub use gc::collect::{Collected, GcReport, NewGeneration, PreparedGc, UnlistedReport};
 pub use gc::estimate::RebaseEstimate;
-pub use gc::holds::Reason;
+pub use gc::holds::{KnownBranches, Reason};
 pub use gc::key_rotation::{ChangeKeyError, KeyInfo, ServiceKeys};
 pub use gc::named_pins::{NamedPin, PinError, RemovedPins};
 pub use gc::policy::{Growth, RebasePolicy, Trigger};

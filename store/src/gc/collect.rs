@@ -99,9 +99,9 @@ pub(crate) fn prepare_gc(
     // A lost manifest may be the newest snapshot, and an older one must not be promoted in its place.
     refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
-    let lineage = &catalog.state().lineage(service).clone();
+    let branches = &catalog.state().branches(service).clone();
     let calendar = catalog.calendar.lock().clone();
-    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, branches };
     let why = Cell::new(None);
     let choose = |state: &State| {
         let promoted = to_promote(state, service);

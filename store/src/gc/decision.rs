@@ -80,7 +80,7 @@ impl Decision {
             all.iter().filter(|s| is_large_follower(s)).map(|base| base.id).collect();
         let target = (goal == Goal::ItsGeneration).then(|| promoted.generation());
         if sparing.thins && target.is_none() {
-            thin(&all, &Ancestry::of(&all, rules.lineage), &mut reasons);
+            thin(&all, &Ancestry::of(&all, rules.branches), &mut reasons);
         }
         let others = all.iter().filter(|snapshot| snapshot.id != promoted.id).cloned();
         let (mut kept, dropped): (Vec<_>, Vec<_>) = others.partition(|s| reasons.contains_key(&s.id));
@@ -113,7 +113,7 @@ impl Decision {
         rules: KeepRules<'_>,
         ends: bool,
     ) -> Vec<Arc<Snapshot>> {
-        let (ancestry, mut reasons) = (Ancestry::of(known, rules.lineage), holds(known, promoted, rules));
+        let (ancestry, mut reasons) = (Ancestry::of(known, rules.branches), holds(known, promoted, rules));
         let is_wanted = |snapshot: &Snapshot, why: &Reason| match why {
             Reason::Pinned { .. } => true,
             _ if snapshot.manifest.v2.is_none() => false,

@@ -28,9 +28,9 @@ pub(crate) fn growth(
         None => to_promote(&state, service)
             .ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?,
     };
-    let lineage = state.lineage(service);
+    let branches = state.branches(service);
     let calendar = catalog.calendar.lock().clone();
-    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, branches };
     let changes_key = changes_key(catalog, &state, &promoted);
     Ok(Growth { changes_key, ..measure(&state, &promoted, rules) })
 }
@@ -44,7 +44,7 @@ pub(crate) fn held(
     let all = usable(&state, service);
     let Some(newest) = all.last() else { return Ok(Vec::new()) };
     let Some(base) = state.snapshots.get(&newest.generation()) else { return Ok(Vec::new()) };
-    let ancestry = Ancestry::of(&all, state.lineage(service));
+    let ancestry = Ancestry::of(&all, state.branches(service));
     // In format 2, a kept snapshot may stay in an older generation.
     let has_stayed = |s: &Snapshot| {
         base.manifest.v2.is_some()
@@ -58,7 +58,7 @@ pub(crate) fn held(
 pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Snapshot>> {
     let all = usable(state, service);
     let newest = all.last()?;
-    let ancestry = Ancestry::of(&all, state.lineage(service));
+    let ancestry = Ancestry::of(&all, state.branches(service));
     let on_branch = |s: &&Arc<Snapshot>| s.id == newest.id || ancestry.precedes(s, newest);
     let durable = all.iter().rev().filter(|s| s.level.is_some()).filter(on_branch);
     durable.max_by_key(|s| s.manifest.seq).or(Some(newest)).cloned()
@@ -68,7 +68,7 @@ pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Sna
 pub(crate) fn measure(state: &State, promoted: &Snapshot, rules: KeepRules<'_>) -> Growth {
     let all = usable(state, &promoted.manifest.service);
     let reasons = holds(&all, promoted, rules);
-    let ancestry = Ancestry::of(&all, rules.lineage);
+    let ancestry = Ancestry::of(&all, rules.branches);
     let of_generation: Vec<_> =
         all.iter().filter(|s| s.generation() == promoted.generation()).cloned().collect();
     let Some(base) = state.snapshots.get(&promoted.generation()) else { return Growth::default() };

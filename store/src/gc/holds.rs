@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::Serialize;
-use sustain_proto::{Lineage, PinName, SnapshotId, Term};
+use sustain_proto::{Held, Lineage, PinName, SnapshotId, Term};
 
 use super::named_pins::NamedPins;
 use super::retention::{Dated, Retention, Rule};
@@ -37,14 +37,24 @@ pub enum Reason {
     Needed,
 }
 
+/// What the cluster knows of a service's branches.
+#[derive(Debug, Clone, Default)]
+pub struct KnownBranches {
+    /// Where terms branched off.
+    pub lineage: Lineage,
+    /// The heads that were merged into durable snapshots. The snapshot that names such a head as its parent may be
+    /// gone or may never arrive, and a rebase changes the head's id.
+    pub merged: BTreeSet<Held>,
+}
+
 /// The rules for keeping snapshots beyond those that are always kept.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeepRules<'a> {
     pub(crate) retention: Retention,
     pub(crate) calendar: &'a Calendar,
     pub(crate) pins: &'a NamedPins,
-    /// Where terms branched off, in addition to what the local snapshots record.
-    pub(crate) lineage: &'a Lineage,
+    /// What is known in addition to what the local snapshots record.
+    pub(crate) branches: &'a KnownBranches,
 }
 
 /// A snapshot's position in the lineage, which a rebase preserves.
@@ -65,9 +75,9 @@ pub(crate) struct Ancestry {
 }
 
 impl Ancestry {
-    /// Intermediate snapshots may have been dropped; `known` supplies their terms.
-    pub(crate) fn of(all: &[Arc<Snapshot>], known: &Lineage) -> Self {
-        let mut lineage = known.clone();
+    /// Intermediate snapshots may have been dropped; `known` supplies their terms and merges.
+    pub(crate) fn of(all: &[Arc<Snapshot>], known: &KnownBranches) -> Self {
+        let mut lineage = known.lineage.clone();
         let mut tips: BTreeMap<Term, u64> = BTreeMap::new();
         for snapshot in all {
             lineage.learn(&snapshot.manifest);
@@ -75,7 +85,8 @@ impl Ancestry {
             let tip = tips.entry(term).or_insert(seq);
             *tip = seq.max(*tip);
         }
-        let mut ancestry = Self { lineage, tips: tips.into_iter().collect(), merged: BTreeSet::new() };
+        let merged = known.merged.iter().map(|held| (held.term, held.seq)).collect();
+        let mut ancestry = Self { lineage, tips: tips.into_iter().collect(), merged };
         for merge in all.iter().filter(|snapshot| snapshot.manifest.parents.len() > 1) {
             let is_durable = |s: &Arc<Snapshot>| {
                 s.level.is_some() && (at(s) == at(merge) || ancestry.is_before(at(merge), at(s)))
@@ -129,7 +140,7 @@ pub(crate) fn holds(
     promoted: &Snapshot,
     rules: KeepRules<'_>,
 ) -> BTreeMap<SnapshotId, BTreeSet<Reason>> {
-    let ancestry = Ancestry::of(all, rules.lineage);
+    let ancestry = Ancestry::of(all, rules.branches);
     let ends = ancestry.ends(all);
     let everything = rules.retention == Retention::EVERYTHING;
     let on_branch = |s: &&Arc<Snapshot>| {

@@ -169,10 +169,10 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
         return outcome;
     }
     let all = state.of_service(&base.manifest.service);
-    let lineage = state.lineage(&base.manifest.service);
-    let ancestry = Ancestry::of(&all, lineage);
+    let branches = state.branches(&base.manifest.service);
+    let ancestry = Ancestry::of(&all, branches);
     let calendar = Calendar::UTC;
-    let rules = KeepRules { retention: Retention::NOTHING, calendar: &calendar, pins, lineage };
+    let rules = KeepRules { retention: Retention::NOTHING, calendar: &calendar, pins, branches };
     let reasons = holds(&all, base, rules);
     let expected: BTreeSet<Held> = base.held().iter().copied().collect();
     // Two nodes may have rewritten a snapshot against this base differently. Every node keeps the lowest id.

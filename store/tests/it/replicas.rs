@@ -274,7 +274,7 @@ fn an_ancestor_is_not_a_head_if_the_lineage_is_known() {
     cluster.rebase(Some(last), Retention::NOTHING);
     let mut lineage = Lineage::default();
     lineage.learn_term(term(2), Some(origin));
-    cluster.replicas[0].know_lineage(&mail(), lineage);
+    cluster.replicas[0].know_branches(&mail(), sustain_store::KnownBranches { lineage, merged: [].into() });
     (0..2).for_each(|replica| cluster.send_generation(replica));
     cluster.assert_alike(0);
     assert_eq!(seqs(&cluster.replicas[1]), [2, 4], "this replica does not know the lineage");

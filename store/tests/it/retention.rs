@@ -269,6 +269,27 @@ fn a_merged_snapshot_is_kept_until_the_merge_is_durable() {
     assert!(preview().contains(&ids[&5]));
 }
 
+/// Regression test: the head stayed for good in a store that lacked the snapshot which had merged it.
+#[test]
+fn a_head_goes_once_the_cluster_knows_that_it_was_merged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    let origin = Some(TermOrigin { parent: term(1, 1), seq: 1 });
+    let ids = push_branches(
+        &store,
+        &[(term(1, 1), None, &[], 1), (term(1, 1), None, &[1], 2), (term(2, 2), origin, &[1], 2)],
+    );
+    let stays_if_merged_up_to = |seq| {
+        let merged = [sustain_proto::Held { term: term(1, 1), seq }].into();
+        store.know_branches(&service("mail"), sustain_store::KnownBranches { merged, ..Default::default() });
+        let prepared =
+            store.prepare_gc(&service("mail"), options(Retention::NOTHING, 9), &NoProgress).unwrap();
+        prepared.preview().unwrap().stays.iter().any(|one| one.id == ids[&2])
+    };
+    assert!(stays_if_merged_up_to(1), "the branch has grown since the merge");
+    assert!(!stays_if_merged_up_to(2));
+}
+
 /// Regression test: changes were counted from the second parent, so all unchanged data came from the other primary.
 #[test]
 fn a_merge_is_never_a_delta_of_its_second_parent() {

@@ -185,6 +185,24 @@ fn add_and_remove(bed: &Bed) {
     assert_eq!(json_of(bed, "service ls")[0]["forwards"], json!([]));
 }
 
+/// The guest serves as the Docker host. Its own Compose gets the checkout as it is, and the images by their names.
+fn leave_for_plain_docker(bed: &Bed) {
+    for image in ["nginx-1", "page-2"] {
+        let archive = File::open(bed.path(&format!("compose-images/{image}.tar"))).unwrap();
+        let mut load = bed.snapctl(bed.standby(), "exec app -- docker load");
+        assert!(load.stdin(archive).status().unwrap().success());
+    }
+    bed.run("cp out app:/data/plain");
+    let script = "cd /data/plain; . blog/.env; docker tag localhost/page:2 $REGISTRY/page; docker rename blog former
+        echo plain >blog/posts/host
+        for name in proxy blog; do
+            /usr/libexec/docker/cli-plugins/docker-compose --project-directory $name -p plain-$name up --detach
+        done
+        until wget -qO- http://10.0.2.15:8080/blog/host; do sleep 2; done
+        wget -qO- http://10.0.2.15:8080/blog/theme/colour";
+    assert_eq!(bed.run(&format!("exec app --timeout 5m -- sh -ec '{script}'")), "plain\nblue\n");
+}
+
 #[test]
 #[ignore = "needs the appliance, its test images and root; make test-compose SLICE=stacks runs it"]
 fn guest_is_shared_by_projects_that_any_node_can_change() {
@@ -196,4 +214,5 @@ fn guest_is_shared_by_projects_that_any_node_can_change() {
     update_images(&mut bed);
     edit_a_checkout(&bed);
     add_and_remove(&bed);
+    leave_for_plain_docker(&bed);
 }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{Lineage, NodeId, PackId, ServiceName, SnapshotId};
+use sustain_proto::{NodeId, PackId, ServiceName, SnapshotId};
+use sustain_store::KnownBranches;
 
 use crate::replication::logic::{Branch, Catalog, Entry, Generations, Pack, lineage_of, mentioned_packs};
 
@@ -114,9 +115,12 @@ impl CatalogIndex {
         known
     }
 
-    /// The origins of a service's terms.
-    pub(super) fn lineage(&self, service: &ServiceName) -> Lineage {
-        lineage_of(self.of_service(service).map(Arc::as_ref))
+    /// The origins of a service's terms, and its merged heads.
+    pub(super) fn known_branches(&self, service: &ServiceName) -> KnownBranches {
+        KnownBranches {
+            lineage: lineage_of(self.of_service(service).map(Arc::as_ref)),
+            merged: self.of_service(service).flat_map(|catalog| &catalog.merged).copied().collect(),
+        }
     }
 
     pub(super) fn catalogs(&self) -> impl Iterator<Item = &Arc<Catalog>> {

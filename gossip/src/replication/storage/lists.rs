@@ -92,7 +92,7 @@ impl ReplicaStore {
             index.expected.insert(service.clone(), expected.packs.clone());
         }
         drop(index);
-        self.store.know_lineage(service, known.lineage(service));
+        self.store.know_branches(service, known.known_branches(service));
         // A pack that moves between a list and an entry is expected throughout.
         self.store.expect_packs(&added, &[]);
         self.store.expect(service, expected.snapshots, expected.packs);

@@ -213,9 +213,9 @@ fn decide(
     sparing: &Sparing,
 ) -> Result<Decision, RebaseError> {
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
-    let lineage = state.lineage(&promoted.manifest.service);
+    let branches = state.branches(&promoted.manifest.service);
     let calendar = catalog.calendar.lock().clone();
-    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, calendar: &calendar, pins: &pins, branches };
     Ok(Decision::decide(state, promoted, goal, rules, sparing))
 }
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use sustain_proto::{Lineage, PackId, ServiceName, SnapshotId, StoreFormat};
+use sustain_proto::{PackId, ServiceName, SnapshotId, StoreFormat};
 
 use super::journal::contents::{Changes, Contents};
 use super::journal::{Journal, Updates};
@@ -131,9 +131,9 @@ impl Catalog {
         !self.disk.stamp(&self.layout.pack(id)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Replaces the caller's knowledge of where a service's terms branched off.
-    pub(crate) fn know_lineage(&self, service: &ServiceName, lineage: Lineage) {
-        self.state.write().lineages.insert(service.clone(), lineage);
+    /// Replaces the caller's knowledge of a service's branches.
+    pub(crate) fn know_branches(&self, service: &ServiceName, branches: crate::KnownBranches) {
+        self.state.write().branches.insert(service.clone(), branches);
     }
 
     /// Returns the visible state, after catching up with other processes' commits.

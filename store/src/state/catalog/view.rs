@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_proto::{
-    Held, Lineage, PackId, PackRef, PageSummary, ServiceName, SnapshotId, SnapshotKind, Term,
-    VersionedManifest,
+    Held, PackId, PackRef, PageSummary, ServiceName, SnapshotId, SnapshotKind, Term, VersionedManifest,
 };
 
 use super::inventory::{Inventory, Turnover};
+use crate::KnownBranches;
 use crate::state::journal::contents::{Changes, Contents, update};
 
 /// A visible snapshot.
@@ -65,10 +65,10 @@ pub(crate) struct State {
     pub(crate) aliases: BTreeMap<SnapshotId, SnapshotId>,
     /// Incremented on every change that allows files to be removed.
     pub(crate) drops: u64,
-    /// Where each service's terms branched off, as supplied by the caller. Not persisted.
-    pub(crate) lineages: BTreeMap<ServiceName, Lineage>,
-    /// The empty lineage, for services without one.
-    pub(crate) no_lineage: Lineage,
+    /// Each service's branches, as supplied by the caller. Not persisted.
+    pub(crate) branches: BTreeMap<ServiceName, KnownBranches>,
+    /// The empty value, for services without one.
+    pub(crate) no_branches: KnownBranches,
 }
 
 /// The sort key of a snapshot: term, then sequence number, then generation. A base is newer than the snapshot it was
@@ -81,9 +81,9 @@ impl State {
         Self { packs, ..Self::default() }
     }
 
-    /// Where a service's terms branched off, in addition to what its snapshots record.
-    pub(crate) fn lineage(&self, service: &ServiceName) -> &Lineage {
-        self.lineages.get(service).unwrap_or(&self.no_lineage)
+    /// What is known of a service's branches, in addition to what its snapshots record.
+    pub(crate) fn branches(&self, service: &ServiceName) -> &KnownBranches {
+        self.branches.get(service).unwrap_or(&self.no_branches)
     }
 
     /// Applies one commit. `new` holds the added snapshots; any that it lacks have since been dropped by another
