@@ -72,7 +72,7 @@ SCENARIOS := lan sites uplink bridged witness
 SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS)) command
 SLICES.test-compose := projects moving shares application gitea disk faults stacks barrier uploads home-sync home-disk
 SLICES.test-connections := gateway lan dns page
-SLICES.test-package := install features systemd arm64
+SLICES.test-package := install features household systemd arm64
 SLICES.soak-household := weeks trims
 SLICES.test-images := cloud_image iso
 SLICES.test-qemu-versions := failover 10 11
@@ -383,7 +383,7 @@ test-timed: setup-disks ## Enforce the tight bounds on clients' waits and on rat
 		synchronous::availability::guest_answers synchronous::archive:: voters::witness::the_service \
 		keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
 		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes:: \
-		guest_bulk_data_leaves_the_primary_once
+		guest_bulk_data_leaves_the_primary_once shared_address::
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
 		a_service_is_restored_to_the_state a_service_resumes_after_a_snapshot_fails
 
@@ -427,6 +427,13 @@ test-package.install: deb setup guest-cloud ## Check the package with lintian, a
 test-package.features: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers
 	dev/scripts/setup-packages systemd-container:systemd-nspawn
 	packaging/tests/features $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
+
+.PHONY: test-package.household
+test-package.household: deb setup-compose appliance ## Use the address, notifications, restores, a clone and a recovery in containers
+	dev/scripts/setup-packages systemd-container:systemd-nspawn curl:curl
+	packaging/tests/household $(TARGET_DIR)/deb/sustain_*.deb $(TARGET_DIR)/deb/sustain-appliance_*.deb \
+		$(TARGET_DIR)/compose-images/httpd-1.tar $(GUEST) $(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
 
 .PHONY: test-package.systemd

@@ -21,8 +21,8 @@ use crate::exit_codes::EXIT_CODES;
 pub(crate) struct Cli {
     /// Use the store in this directory, without a daemon
     ///
-    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, ls, cp, mount, cat, diff, export
-    /// and key.
+    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, ls, cp, versions, mount, cat, diff,
+    /// export and key.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "config", help_heading = GLOBAL)]
     pub(crate) store: Option<PathBuf>,
 
@@ -35,8 +35,8 @@ pub(crate) struct Cli {
 
     /// Print JSON
     ///
-    /// Most commands print one object. `log`, `pins`, `key list`, `service ls` and `service check` print an array,
-    /// and `demo` prints one object per line.
+    /// Most commands print one object. `log`, `pins`, `key list`, `versions`, `service ls` and `service check` print
+    /// an array, and `demo` prints one object per line.
     #[arg(long, global = true, help_heading = GLOBAL)]
     pub(crate) json: bool,
 
@@ -49,6 +49,7 @@ pub(crate) enum Command {
     Init(commands::init::InitArgs),
     Service(Box<commands::service::ServiceArgs>),
     Status(commands::status::StatusArgs),
+    Usage(commands::usage::UsageArgs),
     Doctor(commands::doctor::DoctorArgs),
     Demo(commands::demo::DemoArgs),
     Invite(commands::invite::InviteArgs),
@@ -56,6 +57,7 @@ pub(crate) enum Command {
     Remove(commands::remove::RemoveArgs),
     Drain(commands::drain::DrainArgs),
     Undrain(commands::drain::UndrainArgs),
+    Address(commands::address::AddressArgs),
     Notify(commands::notify::NotifyArgs),
     TimeZone(commands::time_zone::TimeZoneArgs),
     Allow(commands::allow::AllowArgs),
@@ -70,6 +72,8 @@ pub(crate) enum Command {
     Move(commands::move_service::MoveArgs),
     Copy(commands::copy::CopyArgs),
     Shrink(commands::copy::ShrinkArgs),
+    Restore(commands::files::restore::RestoreArgs),
+    Versions(commands::files::versions::VersionsArgs),
     Rollback(commands::rollback::RollbackArgs),
     Export(commands::export::ExportArgs),
     Drill(commands::drill::DrillArgs),

@@ -4,7 +4,7 @@ use clap::Command;
 
 /// The heading of each group, and the names of its commands.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Main commands", &["init", "service", "status", "doctor", "demo"]),
+    ("Main commands", &["init", "service", "status", "usage", "doctor", "demo"]),
     (
         "Cluster commands",
         &[
@@ -13,6 +13,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "remove",
             "drain",
             "undrain",
+            "address",
             "notify",
             "time-zone",
             "allow",
@@ -23,7 +24,20 @@ const GROUPS: [(&str, &[&str]); 7] = [
         ],
     ),
     ("Guest commands", &["console", "exec", "shell", "logs", "move", "copy", "shrink"]),
-    ("Recovery commands", &["rollback", "export", "drill", "resolve", "declare-lost", "archive", "recover"]),
+    (
+        "Recovery commands",
+        &[
+            "restore",
+            "versions",
+            "rollback",
+            "export",
+            "drill",
+            "resolve",
+            "declare-lost",
+            "archive",
+            "recover",
+        ],
+    ),
     ("Snapshot commands", &["log", "pin", "pins", "unpin", "ls", "cp", "diff", "mount", "cat"]),
     ("Store commands", &["push", "gather", "rebase", "gc", "verify"]),
     ("Shell commands", &["completions"]),

@@ -80,6 +80,10 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Mount(args) => commands::mount::run(&args, &selection, output),
         Command::Ls(args) => commands::files::ls::run(&args, &selection, output),
         Command::Cp(args) => commands::files::cp::run(&args, &selection, output),
+        Command::Restore(args) => commands::files::restore::run(&args, &selection, output),
+        Command::Versions(args) => commands::files::versions::run(&args, &selection, output),
+        Command::Usage(args) => commands::usage::run(&args, &selection, output),
+        Command::Address(args) => commands::address::run(&args, &selection, output),
         Command::Cat(args) => commands::cat::run(&args, &selection, output),
         Command::Diff(args) => commands::diff::run(&args, &selection, output),
         Command::Plan(args) => {

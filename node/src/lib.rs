@@ -12,11 +12,11 @@
 //! | [`definitions`] | the replicated definitions and keys of created services |
 //! | `ops` | store commands that run with or without a daemon |
 //! | `replica` | maintenance of this node's replicas: retention, scrubbing, repair |
-//! | `hosting` | the memory and disk space that services share, and draining |
+//! | `hosting` | the memory and disk space that services share, draining, and claims to the address |
 //! | `service` | one service at run time: client proxy, VM thread, background jobs, driver task |
 //! | `table` | the services that run on this node now |
 //! | `archive` | uploads to the off-site archive, and its drills |
-//! | `api` | the [`admin`] socket, public HTTP and DNS |
+//! | `api` | the [`admin`] socket, public HTTP and DNS, and the cluster's address |
 //! | `setup` | planning and joining a cluster |
 //! | `daemon` | startup and shutdown |
 
@@ -42,6 +42,7 @@ mod service;
 mod setup;
 mod table;
 
+pub use api::address::AddressReport;
 pub use api::admin;
 pub use api::admin::drain::{DrainCall, Draining};
 pub use api::admin::fallback::{ArchivedState, Fallback};
@@ -72,6 +73,7 @@ pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use definitions::stored::import_definition;
 pub use events::woken::Woken;
+pub use hosting::usage::{ServiceUsage, Usage};
 pub use ops::archived::{open_unlocked, read_archived, store_for};
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};

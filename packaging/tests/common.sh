@@ -18,14 +18,15 @@ trap '((BASH_SUBSHELL)) || say "FAILED: $BASH_COMMAND, in ${FUNCNAME[*]}"' ERR
 [[ $(id -u) -eq 0 ]] || fail "this test needs root"
 
 # build_root PACKAGE DIR: sets `root` to a minimal Debian with a kernel, an administrator `alice`, and only those
-# packages that PACKAGE depends on. It is built once, and has no sources for apt. DEBIAN_SUITE=trixie selects Debian 13.
+# packages that PACKAGE depends on. It is built once, and has no sources for apt. DEBIAN_SUITE=trixie selects Debian 13,
+# and `further_packages` can name more, each after a comma.
 build_root() {
     local suite=${DEBIAN_SUITE:-bookworm} depends mirror stamp
     local packages=systemd-sysv,udev,dbus,sudo,openssh-server,iproute2,iputils-arping,curl,procps,zstd
-    packages+=,linux-image-cloud-amd64
+    packages+=,linux-image-cloud-amd64${further_packages:-}
     depends=$(dpkg-deb --field "$1" Depends)
-    root=$2/$suite
-    stamp=$(declare -f build_root | cat - <(echo "$depends") | sha256sum)
+    root=$2/$suite${further_packages:+-extended}
+    stamp=$(declare -f build_root | cat - <(echo "$depends${further_packages:-}") | sha256sum)
     [[ $(cat "$root.stamp" 2>/dev/null) != "$stamp" ]] || return 0
     # shellcheck disable=SC2016 # apt expands these.
     mirror=${SUSTAIN_DEBIAN_MIRROR:-$(apt-get indextargets --format '$(ORIGIN) $(LABEL) $(REPO_URI)' |

@@ -22,7 +22,6 @@ use crate::fragments::error::FragmentError;
 use crate::fragments::sweep::FragmentsFreed;
 use crate::gc::collect::{self, PreparedGc, UnlistedReport};
 use crate::gc::estimate::{self, RebaseEstimate};
-use crate::gc::holds::KnownBranches;
 use crate::gc::key_rotation::{self, ChangeKeyError, ServiceKeys};
 use crate::gc::named_pins::{self, NamedPin, PinError, RemovedPins};
 use crate::gc::policy::Growth;
@@ -48,6 +47,7 @@ use crate::receive::partial::{self, Later, Partial};
 use crate::receive::reproduce::Reproduction;
 use crate::state::catalog::bad_packs::{self, BadPack};
 use crate::state::catalog::expected::SnapshotInUse;
+use crate::state::catalog::view::KnownBranches;
 use crate::state::keys::key_files;
 use crate::state::packs::logged::LoggedChunks;
 use crate::state::packs::remote::RemoteChunks;
@@ -875,6 +875,12 @@ impl Store {
     #[must_use]
     pub fn packs_bytes(&self) -> u64 {
         self.parts.catalog.state().packs.totals().1
+    }
+
+    /// Measures what a service's newest snapshot, its history and each of its pins take in this store.
+    #[must_use]
+    pub fn space(&self, service: &ServiceName) -> space::Space {
+        space::measure(&self.parts.catalog, service)
     }
 
     /// The free space that a node keeps for deletions, a rebase and its own records. The call does not use the disk.

@@ -1,5 +1,6 @@
 //! One module per command, with its arguments and implementation.
 
+pub(crate) mod address;
 pub(crate) mod allow;
 pub(crate) mod archive;
 pub(crate) mod cat;
@@ -41,5 +42,6 @@ pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod time_zone;
 pub(crate) mod upgrade;
+pub(crate) mod usage;
 pub(crate) mod verify;
 mod wait;

@@ -252,7 +252,12 @@ impl Stager {
         self.send(&["/bin/sh", "-c", script, &format!("/data{FORWARDS_FILE}")], &part).map(drop)
     }
 
-    fn ask(&self, command: &[&str], timeout: Duration, watch: Sink<'_>) -> Result<String, Failure> {
+    pub(crate) fn ask(
+        &self,
+        command: &[&str],
+        timeout: Duration,
+        watch: Sink<'_>,
+    ) -> Result<String, Failure> {
         self.run(command, timeout, watch).map(|answer| answer.data)
     }
 
@@ -273,7 +278,21 @@ impl Stager {
 
     /// Runs a program with the part as its input, and with the part's size as a further argument.
     pub(crate) fn send(&self, command: &[&str], Part { label, content }: &Part) -> Result<Answer, Failure> {
-        let input = Input::open(content, &self.host, Path::new(label))?;
+        self.send_input(command, label, Input::open(content, &self.host, Path::new(label))?)
+    }
+
+    /// Like [`Self::send`], for an input of this size that can be read only once.
+    pub(crate) fn send_from(
+        &self,
+        command: &[&str],
+        label: &str,
+        reader: Box<dyn Read + Send>,
+        bytes: u64,
+    ) -> Result<Answer, Failure> {
+        self.send_input(command, label, Input { reader, bytes, state: Arc::default() })
+    }
+
+    fn send_input(&self, command: &[&str], label: &str, input: Input) -> Result<Answer, Failure> {
         let input_bytes = input.bytes;
         let state = input.state.clone();
         self.host.say(&format!("uploading {label} ({})", text::bytes(input_bytes)));

@@ -14,11 +14,20 @@ const UNIT: &str = "sustain.service";
 
 /// The package's files, for a program that was installed without the package.
 const UNIT_TEXT: &str = include_str!("../../../packaging/sustain.service");
+const HOLDER_TEXT: &str = include_str!("../../../packaging/hold-address");
+const ADDRESS_UNITS: [(&str, &str); 2] = [
+    ("sustain-address.socket", include_str!("../../../packaging/sustain-address.socket")),
+    ("sustain-address@.service", include_str!("../../../packaging/sustain-address@.service")),
+];
 const USERS_TEXT: &str = include_str!("../../../packaging/sustain.sysusers");
 
 /// The program that [`UNIT_TEXT`] runs, and its place without the package. The unit cannot see home directories.
 const PACKAGED_PROGRAM: &str = "/usr/bin/snapctl";
 const LOCAL_PROGRAM: &str = "/usr/local/bin/snapctl";
+
+/// The same for the script that holds the cluster's address.
+const PACKAGED_HOLDER: &str = "/usr/lib/sustain/hold-address";
+const LOCAL_HOLDER: &str = "/usr/local/bin/sustain-hold-address";
 
 /// Fails if [`prepare`] would, because another unit has the name.
 pub(super) fn check() -> Result<(), Failure> {
@@ -29,15 +38,18 @@ fn is_installed() -> Result<bool, Failure> {
     Ok(run("systemctl", &["show", "--property=LoadState", "--value", UNIT])? != "not-found")
 }
 
-/// Installs the program, the user and the unit unless there is a unit already. Returns the user's ID and group ID.
+/// Installs the program, the user and the units unless there is a unit already. Returns the user's ID and group ID.
 pub(super) fn prepare() -> Result<(u32, u32), Failure> {
     if !is_installed()? {
         let own = Path::new("/proc/self/exe");
         write_file(Path::new(LOCAL_PROGRAM), File::open(own).map_err(failed("read", own))?, 0o755)?;
         write_file(Path::new("/etc/sysusers.d/sustain.conf"), USERS_TEXT.as_bytes(), 0o644)?;
         run("systemd-sysusers", &["sustain.conf"])?;
-        let text = UNIT_TEXT.replace(PACKAGED_PROGRAM, LOCAL_PROGRAM);
-        write_file(&Path::new("/etc/systemd/system").join(UNIT), text.as_bytes(), 0o644)?;
+        write_file(Path::new(LOCAL_HOLDER), HOLDER_TEXT.as_bytes(), 0o755)?;
+        for (unit, text) in ADDRESS_UNITS.into_iter().chain([(UNIT, UNIT_TEXT)]) {
+            let text = text.replace(PACKAGED_PROGRAM, LOCAL_PROGRAM).replace(PACKAGED_HOLDER, LOCAL_HOLDER);
+            write_file(&Path::new("/etc/systemd/system").join(unit), text.as_bytes(), 0o644)?;
+        }
     }
     owner()
 }

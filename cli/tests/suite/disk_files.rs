@@ -51,7 +51,7 @@ pub(crate) fn as_another_user() -> Command {
     command
 }
 
-fn push(bench: &Bench) -> serde_json::Value {
+pub(crate) fn push(bench: &Bench) -> serde_json::Value {
     bench.push("web", &[("disk0", &bench.path("disk"))])
 }
 
@@ -63,7 +63,7 @@ fn command(bench: &Bench) -> Command {
 
 /// Runs a command that must end with this code and print this text on either stream. Returns its standard output.
 #[track_caller]
-fn expect(bench: &Bench, words: &str, code: i32, text: &str) -> String {
+pub(crate) fn expect(bench: &Bench, words: &str, code: i32, text: &str) -> String {
     let output = command(bench).args(words.split(' ')).output().unwrap();
     let all = String::from_utf8([&output.stdout[..], &output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(code) && all.contains(text), "{words}: {}: {all}", output.status);

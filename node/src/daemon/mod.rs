@@ -208,7 +208,7 @@ impl Daemon {
             store: store.clone(),
             logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
             observers: Observers::new(definitions.clone(), config.timing),
-            hosting: Hosting::load(reloaded.subscribe()),
+            hosting: Hosting::load(reloaded.subscribe(), store.clone()),
             is_witness: config.is_witness(),
             events: events.clone(),
             tasks: tasks.clone(),
@@ -294,7 +294,7 @@ impl Daemon {
             tasks: self.tasks.clone(),
             cancel: self.cancel.clone(),
         };
-        self.spawn(survey::run(state.hosting.clone(), self.cluster.clone(), state.store.clone()));
+        self.spawn(survey::run(state.hosting.clone(), self.cluster.clone()));
         let (definitions, boot_files) = (state.definitions.clone(), state.boot_files.clone());
         let mut supervisor = Supervisor::new(resources, definitions, boot_files, descriptors::raise());
         for (wanted, reserved) in in_file {
@@ -362,6 +362,7 @@ impl Daemon {
     /// Serves the admin API and the public ports.
     fn answer(&self, state: Arc<AdminState>, admin: UnixListener, open: PublicPorts) {
         self.tasks.spawn(monitor::run(state.clone(), self.cancel.clone()));
+        self.spawn(crate::api::address::run(state.clone()));
         open.serve(&state, &self.tasks, &self.cancel);
         self.tasks.spawn(admin::serve(admin, state, self.cancel.clone()));
     }

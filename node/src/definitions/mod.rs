@@ -35,7 +35,7 @@ pub use logic::fact::ServiceId;
 pub use logic::notes::Exported;
 pub(crate) use logic::notes::{Cause, Rotation};
 pub use logic::settings::SecretUrl;
-pub(crate) use logic::settings::{Heartbeat, Recipient, Recipients};
+pub(crate) use logic::settings::{Heartbeat, Recipient, Recipients, SharedAddress};
 pub use logic::view::{Conflict, Definition, State, Target};
 pub use recovery_file::RecoveryFile;
 pub(crate) use registry::{Definitions, Lease, Purge};

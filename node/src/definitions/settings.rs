@@ -1,4 +1,4 @@
-//! Reads and changes the settings of the whole cluster: its time zone, its recipients and its heartbeat.
+//! Reads and changes the settings of the whole cluster: its time zone, address, recipients and heartbeat.
 
 use std::sync::Arc;
 
@@ -18,7 +18,9 @@ use super::logic::fact::{Checked, ServiceId};
 use super::logic::ledger::Namesakes;
 use super::logic::message::{Request, Response};
 use super::logic::revise::{Author, Facts};
-use super::logic::settings::{CALENDAR, HEARTBEAT, Heartbeat, NAME, RECIPIENTS, Recipients, RecordKey};
+use super::logic::settings::{
+    ADDRESS, CALENDAR, HEARTBEAT, Heartbeat, NAME, RECIPIENTS, Recipients, RecordKey, SharedAddress,
+};
 use super::logic::view::winner;
 use super::registry::{Definitions, Shared};
 use super::sync::{SyncError, ask};
@@ -137,6 +139,19 @@ impl Definitions {
         if let Err(error) = self.blocking(adopt).await {
             tracing::warn!(error = error_chain(&error), "cannot record the cluster's time zone");
         }
+    }
+
+    pub(crate) fn address(&self) -> Option<SharedAddress> {
+        serde_json::from_str(&winner(&self.0.heads_of_setting(ADDRESS))?.1.text).ok()?
+    }
+
+    pub(crate) async fn set_address(
+        &self,
+        value: Option<SharedAddress>,
+    ) -> Result<Vec<Member>, DefinitionError> {
+        let text = serde_json::to_string(&value).map_err(|_| DefinitionError::Stopped)?;
+        self.author(&name()?, move |author| author.setting(ADDRESS, text, &[], true)).await?;
+        self.spread_settings().await
     }
 
     /// The recipients that this node can decrypt.

@@ -1,6 +1,7 @@
 //! The questions that nodes ask each other about their hosts. They travel as JSON in [`Call::Hosting`].
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,11 @@ use sustain_proto::{NodeId, ServiceName};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::Hosting;
+use super::address::Fitness;
+use super::address::choice::Claim;
 use super::drain::Objection;
 use super::survey::room_bytes;
+use super::usage::Usage;
 use crate::clock;
 use crate::config::Consent;
 
@@ -40,6 +44,12 @@ pub(crate) enum Question {
     Role,
     /// Asks whether the receiver has just passed its check for the heartbeat.
     Check,
+    /// Tells the receiver of the sender's part in holding the cluster's address.
+    Claim(Claim),
+    /// Asks whether the receiver could hold this address.
+    Examine(Ipv4Addr),
+    /// Asks what memory and space the receiver uses.
+    Usage,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +68,9 @@ pub(crate) enum Answer {
     },
     Role(Role),
     Passes(bool),
+    Noted,
+    Fitness(Fitness),
+    Usage(Usage),
 }
 
 /// What a node's configuration makes of it.
@@ -131,6 +144,18 @@ impl Hosting {
                 return Answer::Passes(
                     self.state.lock().passed_at.is_some_and(|at| at.elapsed() < CHECK_AGE_MAX),
                 );
+            }
+            Question::Claim(claim) => {
+                self.note_claim(claim);
+                return Answer::Noted;
+            }
+            Question::Examine(address) => return Answer::Fitness(self.examine(address).await),
+            Question::Usage => {
+                let failed = || Answer::Failed("it cannot measure its usage".to_owned());
+                return self
+                    .usage()
+                    .await
+                    .map_or_else(failed, |usage| Answer::Usage(Arc::unwrap_or_clone(usage)));
             }
             Question::Role => {
                 return Answer::Role(Role {
@@ -292,6 +317,17 @@ mod tests {
         assert_eq!(serde_json::to_string(&Question::Role).unwrap(), r#""role""#);
         assert_eq!(serde_json::to_string(&Question::Check).unwrap(), r#""check""#);
         assert_eq!(serde_json::to_string(&Answer::Passes(true)).unwrap(), r#"{"passes":true}"#);
+        let examine = Question::Examine([192, 0, 2, 100].into());
+        assert_eq!(
+            serde_json::to_string(&[examine, Question::Usage]).unwrap(),
+            r#"[{"examine":"192.0.2.100"},"usage"]"#
+        );
+        let answers =
+            [Answer::Noted, Answer::Fitness(Fitness::Used), Answer::Fitness(Fitness::Unable("a".to_owned()))];
+        assert_eq!(
+            serde_json::to_string(&answers).unwrap(),
+            r#"["noted",{"fitness":"used"},{"fitness":{"unable":"a"}}]"#
+        );
         let ports = ["443".parse().unwrap()].into();
         let role = Answer::Role(Role { is_keyless: true, ports, services: vec!["web".parse().unwrap()] });
         crate::frozen::assert_values(

@@ -3,9 +3,11 @@
 //! Each service's driver enters its [`Tenant`] here. The [`survey`] adds the reports of this host and of its peers, and
 //! leaves a [`Prospect`] for each service.
 
+pub(crate) mod address;
 pub(crate) mod drain;
 pub(crate) mod messages;
 pub(crate) mod survey;
+pub(crate) mod usage;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +20,7 @@ use sustain_failover::layout::{Guest, Host, Layout};
 use sustain_failover::{Reluctance, Role};
 use sustain_gossip::Cluster;
 use sustain_proto::{NodeId, ServiceName};
+use sustain_store::Store;
 use tokio::sync::watch;
 
 use self::drain::Duty;
@@ -82,6 +85,9 @@ struct State {
     moved_at: Option<Instant>,
     /// When this node passed its last check for the heartbeat; none if it has failed that.
     passed_at: Option<Instant>,
+    claims_to_address: address::Claims,
+    /// The last measurement, and its time.
+    usage: Option<(Arc<usage::Usage>, Instant)>,
 }
 
 impl State {
@@ -142,19 +148,24 @@ pub(crate) struct Hosting {
     config: Arc<Config>,
     /// The configuration, with the keys that were reloaded.
     reloaded: watch::Receiver<Arc<Config>>,
+    store: Store,
     state: Mutex<State>,
     /// Is held during a step of an election, so that two services cannot claim the same memory.
     election: Mutex<()>,
     /// Is held while the file of the drained peers is written.
     recording: Mutex<()>,
+    /// Is held while the usage is measured.
+    measuring: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Hosting {
-    pub(crate) fn load(reloaded: watch::Receiver<Arc<Config>>) -> Arc<Self> {
+    pub(crate) fn load(reloaded: watch::Receiver<Arc<Config>>, store: Store) -> Arc<Self> {
         let config = reloaded.borrow().clone();
         let hosting = Self {
             config,
             reloaded,
+            store,
+            measuring: Arc::default(),
             state: Mutex::default(),
             election: Mutex::default(),
             recording: Mutex::default(),
@@ -327,8 +338,10 @@ mod tests {
             "1".repeat(64)
         );
         let config = Arc::new(parse(&text, &directory.path().join("config.toml")).unwrap());
-        assert!(!Hosting::load(watch::channel(config.clone()).1).is_drained());
+        let options = sustain_store::StoreOptions { create: true, ..Default::default() };
+        let store = Store::open(&config.store, options).unwrap();
+        assert!(!Hosting::load(watch::channel(config.clone()).1, store.clone()).is_drained());
         std::fs::write(directory.path().join(".drained"), "").unwrap();
-        assert!(Hosting::load(watch::channel(config).1).is_drained());
+        assert!(Hosting::load(watch::channel(config).1, store).is_drained());
     }
 }

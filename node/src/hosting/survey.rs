@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sustain_failover::space::Trend;
 use sustain_gossip::Cluster;
-use sustain_store::{RESERVE_BYTES_MIN, Store};
+use sustain_store::RESERVE_BYTES_MIN;
 use sustain_vmdriver::{memory_available, memory_of_process, memory_of_vm};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -30,7 +30,7 @@ const AMPLE_DISK_BYTES: u64 = 50 << 30;
 const YEAR_MS: u64 = 365 * 86_400_000;
 
 /// Runs for ever. Its parts are independent, so that a hung disk or peer does not keep the plans old.
-pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster, store: Store) {
+pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
     let plans = async {
         let mut ticks = shared_ticks(PLAN_INTERVAL);
         loop {
@@ -53,7 +53,7 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster, store: Store) {
         let clock = Monotonic::start();
         let mut trend = Trend::default();
         loop {
-            let reserve_bytes = store.reserve_bytes();
+            let reserve_bytes = hosting.store.reserve_bytes();
             let store = hosting.config.store.clone();
             let run = hosting.config.run.clone();
             let measure = move || {

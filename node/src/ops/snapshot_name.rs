@@ -208,7 +208,8 @@ fn find_by_time(
 ///
 /// Retention removes whole terms, so ancestry cannot always be proved. A snapshot counts unless its successor's term
 /// is known to have branched off before it.
-fn newest_branch(oldest_first: Vec<(SnapshotInfo, bool)>) -> Vec<SnapshotInfo> {
+#[must_use]
+pub fn newest_branch(oldest_first: Vec<(SnapshotInfo, bool)>) -> Vec<SnapshotInfo> {
     let mut branch: Vec<SnapshotInfo> = Vec::new();
     for (info, _) in oldest_first.into_iter().rev() {
         let is_left_behind = branch.last().is_some_and(|next| {

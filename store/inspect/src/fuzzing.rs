@@ -7,7 +7,7 @@ use crate::bytes::Bytes;
 use crate::diff;
 use crate::diff::Span;
 use crate::ext4::{self, Ext4Fault, InodeKind};
-use crate::files::{Disk, LastLink};
+use crate::files::{Disk, LastLink, Packing, measure, summarize};
 use crate::view::ChunkFault;
 
 /// The minimum size of the image; shorter input is padded with zeros.
@@ -60,7 +60,10 @@ pub fn partitions(disk: &[u8]) {
 fn read_files(disk: &[u8]) {
     let Ok(disk) = Disk::new(Box::new(Padded(disk.to_vec()))) else { return };
     let Ok(file_system) = disk.file_system(None) else { return };
-    let mut paths = VecDeque::from([PathBuf::from("/")]);
+    let root = PathBuf::from("/");
+    let _ = summarize(&file_system, &root);
+    let _ = measure(&file_system, Packing { path: &root, top: &root, is_exact: true });
+    let mut paths = VecDeque::from([root]);
     for _ in 0..PATHS_MAX {
         let Some(path) = paths.pop_front() else { return };
         let Ok(node) = file_system.find(&path, LastLink::Follow) else { continue };

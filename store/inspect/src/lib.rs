@@ -23,8 +23,8 @@ pub use diff::{
 };
 pub use ext4::InodeKind;
 pub use files::{
-    Content, Copied, CopyOptions, Disk, DiskError, FileError, FileInfo, FileSystem, Listing, Remark, Remarks,
-    Volume, copy, stream,
+    ChunkCache, Content, Copied, CopyOptions, Disk, DiskError, FileError, FileInfo, FileSystem, Listing,
+    Packed, Packing, Remark, Remarks, Summary, Volume, copy, measure, pack, search, stream, summarize,
 };
 pub use mount::{Mount, MountError, Unmounted};
 pub use view::ChunkFault;

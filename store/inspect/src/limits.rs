@@ -10,6 +10,9 @@ pub const CHOICES_MAX: u32 = 8;
 /// are read. A guess.
 pub const CHUNK_CACHE_BYTES: usize = 32 << 20;
 
+/// Size of the cache that several snapshots' disks share. It holds the inodes and directories of 400,000 files.
+pub(crate) const DISK_CACHE_BYTES: usize = 128 << 20;
+
 /// Maximum snapshots that a mount has open. One of store format 1 keeps about 80 bytes per chunk in memory.
 pub const OPEN_SNAPSHOTS_MAX: usize = 64;
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::Serialize;
-use sustain_proto::{Held, Lineage, PinName, SnapshotId, Term};
+use sustain_proto::{Lineage, PinName, SnapshotId, Term};
 
 use super::named_pins::NamedPins;
 use super::retention::{Dated, Retention, Rule};
 use crate::calendar::Calendar;
-use crate::state::catalog::view::Snapshot;
+use crate::state::catalog::view::{KnownBranches, Snapshot};
 
 /// A reason to keep a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -35,16 +35,6 @@ pub enum Reason {
     },
     /// Other kept snapshots depend on it.
     Needed,
-}
-
-/// What the cluster knows of a service's branches.
-#[derive(Debug, Clone, Default)]
-pub struct KnownBranches {
-    /// Where terms branched off.
-    pub lineage: Lineage,
-    /// The heads that were merged into durable snapshots. The snapshot that names such a head as its parent may be
-    /// gone or may never arrive, and a rebase changes the head's id.
-    pub merged: BTreeSet<Held>,
 }
 
 /// The rules for keeping snapshots beyond those that are always kept.

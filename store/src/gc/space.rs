@@ -1,9 +1,12 @@
-//! Adapts rebases and their compaction to the free space.
+//! Measures the space of a service's snapshots, and adapts rebases and their compaction to the free space.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use sustain_proto::PackId;
+use serde::{Deserialize, Serialize};
+use sustain_proto::{PackId, PinName, ServiceName};
 
+use super::named_pins::NamedPins;
 use super::policy::RebasePolicy;
 use crate::limits::{
     COMPACTION_SPACE_DIVISOR, RESERVE_BYTES_MAX, RESERVE_BYTES_MIN, RESERVE_DIVISOR, RETAINED_DIVISOR,
@@ -24,6 +27,60 @@ fn packs_of<'a>(catalog: &Catalog, snapshots: impl Iterator<Item = &'a Snapshot>
         }
     }
     packs
+}
+
+/// The space that a service's snapshots take in one store. It counts whole packs, some of whose data may be unused.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Space {
+    /// The size of all of their packs.
+    pub stored_bytes: u64,
+    /// The part of that which the newest snapshot does not need.
+    pub history_bytes: u64,
+    /// The pins, by name.
+    pub pins: BTreeMap<PinName, PinSpace>,
+}
+
+/// The part of the history that a pinned snapshot needs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinSpace {
+    /// Its size.
+    pub bytes: u64,
+    /// The part of that which no other snapshot needs.
+    pub own_bytes: u64,
+}
+
+/// Implements [`Store::space`](crate::Store::space).
+pub(crate) fn measure(catalog: &Catalog, service: &ServiceName) -> Space {
+    let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout).unwrap_or_default();
+    let state = catalog.state().clone();
+    let all = state.all_of_service(service);
+    // The packs that these snapshots need, and that are here.
+    let needed = |snapshots: &mut dyn Iterator<Item = &Arc<Snapshot>>| {
+        let with_bases = snapshots.flat_map(|it| [Some(it), state.snapshots.get(&it.generation())]).flatten();
+        let distinct = BTreeMap::from_iter(with_bases.map(|it| (it.id, &**it)));
+        let mut packs = packs_of(catalog, distinct.into_values());
+        packs.retain(|id, _| state.packs.contains_key(id));
+        packs
+    };
+    let bytes_beyond = |packs: &BTreeMap<PackId, u64>, others: &BTreeMap<PackId, u64>| {
+        packs.iter().filter(|(id, _)| !others.contains_key(id)).map(|(_, bytes)| bytes).sum()
+    };
+    let stored = needed(&mut all.iter());
+    let newest = needed(&mut all.last().into_iter());
+    let mut space = Space {
+        stored_bytes: stored.values().sum(),
+        history_bytes: bytes_beyond(&stored, &newest),
+        pins: BTreeMap::new(),
+    };
+    for pinned in all.iter().filter(|snapshot| !pins.of(snapshot).is_empty()) {
+        let packs = needed(&mut std::iter::once(pinned));
+        let others = needed(&mut all.iter().filter(|other| other.id != pinned.id).chain(all.last()));
+        let held =
+            PinSpace { bytes: bytes_beyond(&packs, &newest), own_bytes: bytes_beyond(&packs, &others) };
+        space.pins.extend(pins.of(pinned).iter().map(|name| (name.clone(), held)));
+    }
+    space
 }
 
 /// The size of the packs that only the snapshots before the promoted one's base have.

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
-use sustain_archive::SeriesName;
+use sustain_archive::{Bucket, SeriesName};
 use sustain_base::error_chain;
-use sustain_node::operations::Failure;
+use sustain_node::operations::{self, Failure};
 use sustain_node::{exit, read_archived};
 use sustain_proto::ServiceName;
 use sustain_store::ClusterKeys;
@@ -14,12 +14,13 @@ use tempfile::TempDir;
 
 use super::access::{Access, read_some, warn_of_damage};
 use super::choice::{Catalog, scratch_directory};
+use crate::commands::files::history::{Opener, Past};
 use crate::commands::recover::read_recovery_file;
 use crate::output::Output;
 use crate::snapshot_name;
 use crate::target::{Selection, Target};
 
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[command(group = ArgGroup::new("archived").args(["archive", "from"]))]
 pub(crate) struct ArchiveSource {
     /// Read the snapshot from this node's archive
@@ -78,8 +79,7 @@ impl ArchiveSource {
             });
         }
         let keys = self.keys(selection)?;
-        let access = Access::new(self.endpoint.clone(), self.bucket_region.clone(), self.credentials.clone());
-        let bucket = Arc::new(access.open(self.from.as_deref(), selection)?);
+        let bucket = self.bucket(selection)?;
         let service = name.split_once('@').map(|(service, _)| service.trim());
         let is_wanted =
             |series: &SeriesName| service.is_none_or(|service| series.service.as_str() == service);
@@ -94,6 +94,40 @@ impl ArchiveSource {
             snapshot: choice.snapshot.to_string(),
             scratch: Some(scratch),
         })
+    }
+
+    /// Passes the archived snapshots of a service to `work`, with the way to open them.
+    pub(crate) fn with_snapshots<T>(
+        &self,
+        service: &ServiceName,
+        selection: &Selection,
+        output: &Output,
+        work: impl FnOnce(Vec<Past>, &Opener<'_>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let keys = self.keys(selection)?;
+        let bucket = self.bucket(selection)?;
+        let listing = read_some(&bucket, |series| series.service == *service)?;
+        warn_of_damage(&listing, output);
+        let line = Catalog::new(&listing.series, &keys)?.main_line(service.as_str());
+        let all = line.iter().map(|(it, _)| Past { snapshot: it.snapshot, time_ms: it.time_ms }).collect();
+        work(all, &|snapshot| {
+            let Some((_, choice)) = line.iter().find(|(it, _)| it.snapshot == snapshot) else {
+                return Ok(None);
+            };
+            let scratch = scratch_directory()?;
+            let store = read_archived(scratch.path(), &keys, &bucket, choice.series, snapshot)?;
+            Ok(Some((operations::open(&store, &snapshot.to_string())?, Some(scratch))))
+        })
+    }
+
+    fn bucket(&self, selection: &Selection) -> Result<Arc<Bucket>, Failure> {
+        let access = Access::new(self.endpoint.clone(), self.bucket_region.clone(), self.credentials.clone());
+        Ok(Arc::new(access.open(self.from.as_deref(), selection)?))
+    }
+
+    /// Whether the keys come from standard input, which can be read only once.
+    pub(crate) fn reads_input(&self) -> bool {
+        self.recovery_file.as_deref().is_some_and(|path| path.as_os_str() == "-")
     }
 
     fn keys(&self, selection: &Selection) -> Result<ClusterKeys, Failure> {

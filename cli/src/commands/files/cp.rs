@@ -97,7 +97,7 @@ pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Resu
     let is_in_service = parse_location(destination.into()).is_ok_and(|it| it.path.is_some());
     if is_in_service && !destination.parent().is_some_and(Path::is_dir) {
         return Err(Failure::new(exit::USAGE, "`cp` does not copy from a snapshot into a service")
-            .with_hint("copy the files to this machine, and from there into the service"));
+            .with_hint("`snapctl restore` puts files back in their place"));
     }
     if args.container.is_some() {
         return Err(Failure::new(exit::USAGE, "--container applies only to a copy into a service")

@@ -1,11 +1,16 @@
-//! `snapctl ls`, `cp` and `service checkout`, which read a guest's files from a snapshot.
+//! The commands that read a guest's files from snapshots.
 
 pub(crate) mod checkout;
 pub(crate) mod cp;
+mod docker;
+pub(crate) mod history;
 pub(crate) mod ls;
 pub(super) mod opened;
 mod report;
+pub(crate) mod restore;
 mod source;
+pub(super) mod space;
 mod upload;
+pub(crate) mod versions;
 
 pub(super) use source::read_small_file;

@@ -76,13 +76,22 @@ pub(super) fn parse_location(text: OsString) -> Result<Location, &'static str> {
     Ok(Location { snapshot, path, text })
 }
 
+pub(super) fn disk_region() -> Result<RegionName, Failure> {
+    REGION_DISK.parse().map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))
+}
+
 impl SourceArgs {
+    /// Names the whole disk of a snapshot, which may be in an archive.
+    pub(super) fn of_disk(snapshot: &str, archive: &ArchiveSource) -> Result<Self, Failure> {
+        Ok(Self { partition: None, archive: archive.clone(), ..Self::of_partition(snapshot, "")? })
+    }
+
     /// Names a partition of a snapshot's disk.
     pub(super) fn of_partition(snapshot: &str, partition: &str) -> Result<Self, Failure> {
         Ok(Self {
             location: Location { snapshot: snapshot.to_owned(), path: None, text: OsString::new() },
             partition: Some(partition.to_owned()),
-            region: REGION_DISK.parse().map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?,
+            region: disk_region()?,
             archive: ArchiveSource::default(),
         })
     }
@@ -166,7 +175,7 @@ pub(super) fn read_file(
     }
 }
 
-fn no_region(reader: &SnapshotReader, region: &RegionName) -> Failure {
+pub(super) fn no_region(reader: &SnapshotReader, region: &RegionName) -> Failure {
     let all: Vec<&str> = reader.regions().iter().map(|region| region.name.as_str()).collect();
     let what =
         format!("snapshot {} has no region {region}; it has: {}", reader.snapshot().short(), all.join(", "));
@@ -175,7 +184,7 @@ fn no_region(reader: &SnapshotReader, region: &RegionName) -> Failure {
     )
 }
 
-fn disk_failure(error: &DiskError, disk: &Disk) -> Failure {
+pub(super) fn disk_failure(error: &DiskError, disk: &Disk) -> Failure {
     let choice = format!("--partition takes a number or a label; there is {}", listed(disk.volumes().iter()));
     let mut alternative = report::EXPORT_HINT.to_owned();
     if disk.volumes().len() > 1 {

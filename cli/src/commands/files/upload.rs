@@ -74,7 +74,7 @@ struct Report<'a> {
     warnings: Vec<String>,
 }
 
-fn utf8(path: &Path) -> Result<&str, Failure> {
+pub(super) fn utf8(path: &Path) -> Result<&str, Failure> {
     path.to_str()
         .ok_or_else(|| Failure::new(exit::USAGE, format!("the path {} is not UTF-8", quoted_path(path))))
 }

@@ -31,19 +31,43 @@ pub(super) struct Source {
     path: PathBuf,
     /// 0 for a pipe.
     bytes: u64,
-    reader: Box<dyn Read + Send>,
-    /// The file of a disk, which shares its position with `reader`.
-    sparse: Option<File>,
+    reader: Box<dyn Contents>,
+}
+
+/// The bytes of a boot file.
+pub(super) trait Contents: Read + Send {
+    /// Moves past the hole at the current position, if any, and returns its size.
+    fn skip_hole(&mut self) -> io::Result<u64> {
+        Ok(0)
+    }
+}
+
+impl Contents for Cursor<Vec<u8>> {}
+
+impl Contents for File {}
+
+/// A regular file whose holes are not sent.
+struct SparseFile(File);
+
+impl Read for SparseFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
 }
 
 impl Source {
-    fn built(path: PathBuf, content: Vec<u8>) -> Self {
-        Self { path, bytes: content.len() as u64, reader: Box::new(Cursor::new(content)), sparse: None }
+    pub(super) fn new(path: PathBuf, bytes: u64, contents: impl Contents + 'static) -> Self {
+        Self { path, bytes, reader: Box::new(contents) }
     }
 
-    /// Moves past the hole at the current position, if any, and returns its size.
-    fn skip_hole(&self) -> io::Result<u64> {
-        let Some(file) = &self.sparse else { return Ok(0) };
+    fn built(path: PathBuf, content: Vec<u8>) -> Self {
+        Self::new(path, content.len() as u64, Cursor::new(content))
+    }
+}
+
+impl Contents for SparseFile {
+    fn skip_hole(&mut self) -> io::Result<u64> {
+        let file = &self.0;
         let at = seek(file, SeekFrom::Current(0))?;
         Ok(match seek(file, SeekFrom::Data(at)) {
             Ok(data) => data.saturating_sub(at),
@@ -96,9 +120,10 @@ fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
             _ => {}
         }
     }
-    let sparse = (kind == BootFile::Disk && metadata.is_file()).then(|| file.try_clone());
-    let sparse = sparse.transpose().map_err(|error| unreadable(&error))?;
-    Ok(Source { path, bytes: metadata.len(), reader: Box::new(file), sparse })
+    if kind == BootFile::Disk && metadata.is_file() {
+        return Ok(Source::new(path, metadata.len(), SparseFile(file)));
+    }
+    Ok(Source::new(path, metadata.len(), file))
 }
 
 fn import_failure(error: &ImportError) -> Failure {
@@ -137,7 +162,7 @@ impl Upload {
         let mut part = Vec::new();
         loop {
             part.clear();
-            let hole = source.skip_hole();
+            let hole = source.reader.skip_hole();
             let read = hole
                 .and_then(|hole| (&mut source.reader).take(PART_BYTES).read_to_end(&mut part).map(|_| hole));
             let hole = match read {

@@ -288,6 +288,32 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     Ok(outcome.inspect_err(|failure| output.report(failure)).map_or(exit::PARTIAL, |()| exit::SUCCESS))
 }
 
+/// Creates a service whose settings and files are those of another, and waits until it is durable.
+pub(super) fn create_copy(
+    client: &Client,
+    spec: ServiceSpec,
+    sources: Vec<Source>,
+    timeout: Duration,
+    output: &Output,
+) -> Result<u8, Failure> {
+    let node = client.status()?;
+    let durability = spec.settings().durability();
+    let steps = Steps { bar: Bar::new("copying", output.is_json()), output };
+    let changed = steps.upload(client, &CreateCall::new(spec, true), sources);
+    steps.bar.finish();
+    let mut created = Created {
+        changed: changed?,
+        primary: node.name.clone(),
+        durable_survives: None,
+        durability,
+        durability_reason: "as in the original",
+        public_entry_nodes: Vec::new(),
+    };
+    let outcome = steps.wait_until_durable(client, &mut created, 0, timeout);
+    output.result(&created, |created| describe(created, &node))?;
+    Ok(outcome.inspect_err(|failure| output.report(failure)).map_or(exit::PARTIAL, |()| exit::SUCCESS))
+}
+
 fn move_to(client: &Client, service: &ServiceName, to: &str) -> Result<Moving, Failure> {
     let moving = client.post(routes::MOVE, &MoveCall { service: service.clone(), to: to.to_owned() })?;
     let began = Instant::now();

@@ -7,6 +7,7 @@ mod boot_files;
 mod changed;
 mod check;
 mod clients;
+mod clone;
 mod cloud_config;
 mod cpu;
 mod create;
@@ -68,6 +69,7 @@ enum ServiceCommand {
     Update(Box<update::UpdateArgs>),
     Outdated(outdated::OutdatedArgs),
     Checkout(checkout::CheckoutArgs),
+    Clone(clone::CloneArgs),
     Delete(delete::DeleteArgs),
     Undelete(delete::UndeleteArgs),
     Add(add::AddArgs),
@@ -85,6 +87,7 @@ pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> 
         ServiceCommand::Update(args) => update::run(&args, selection, output),
         ServiceCommand::Outdated(args) => outdated::run(&args, selection, output),
         ServiceCommand::Checkout(args) => checkout::run(&args, selection, output),
+        ServiceCommand::Clone(args) => clone::run(&args, selection, output),
         ServiceCommand::Delete(args) => delete::delete(args, selection, output),
         ServiceCommand::Undelete(args) => delete::undelete(args, selection, output),
         ServiceCommand::Add(args) => add::run(args, selection, output),

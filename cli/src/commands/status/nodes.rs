@@ -23,6 +23,7 @@ pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
     let reachable = 1 + node.reachable_peers().count();
     let members = counted(1 + node.peers.len() as u64, "node", "nodes");
     let mut lines = peer_table(&node.peers, *detail);
+    lines.extend(node.shared_address.as_ref().map(crate::commands::address::describe));
     lines.extend(removed(&node.removed));
     lines.extend(
         node.path_warnings.iter().chain(&node.host_warnings).map(|warning| format!("warning: {warning}")),

@@ -54,7 +54,7 @@ fn status_and_the_page_show_ports_traffic_restore_points_and_the_last_failover()
     assert!(!data.contains("private-name") && !data.contains(&cluster.address(1).to_string()), "{data}");
     let data: Value = serde_json::from_str(&data).unwrap();
     let service = &data["services"][0];
-    let port = json!({ "protocol": "tcp", "host_port": 2525, "guest_port": 25 });
+    let port = json!({ "protocol": "tcp", "host_port": 2525, "guest_port": 25, "is_shared": false });
     assert!(service["ports"].as_array().unwrap().contains(&port), "{service}");
     assert_eq!(service["last_failover"]["from"], "node-1");
     assert!(service["traffic"].as_str().unwrap().contains("of snapshots"), "{service}");

@@ -35,7 +35,9 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
     }
     standby.expect(".nodes", &["Primary node-2", "node-3 This node Standby"]);
     standby.expect(".facts", &["None seen since", "8080 to 80/tcp", "See the page of node-1"]);
-    primary.expect(".facts", &["of snapshots"]);
+    primary.expect(".facts", &["of snapshots", "This node has no archive", "of history"]);
+    primary.expect(".facts a", &[":8080"]);
+    primary.expect(".nodes", &["of disk, with"]);
     cluster.wait("a pin", || cluster.at(2, &["pin", "counter@latest", "--name", "kept"]));
     standby.expect(".restore-points", &["Pinned"]);
     standby.inspect("safe");

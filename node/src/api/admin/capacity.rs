@@ -14,6 +14,7 @@ use crate::config::ResolvedService;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::failure::Failure;
 use crate::hosting::messages::{Answer, Question};
+use crate::hosting::usage::Usage;
 
 /// A peer's clock is reported if it differs by more than this. A guest's clock jumps by as much in a failover.
 const CLOCK_OFFSET_MS_MAX: u64 = 10_000;
@@ -42,6 +43,27 @@ pub(super) async fn hosts(state: Arc<AdminState>) -> Result<Vec<Host>, Failure> 
     }
     hosts.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(hosts)
+}
+
+/// What a member uses.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NodeUsage {
+    /// Its name.
+    pub node: String,
+    /// None if it is unreachable, a public entry node, or of an earlier release.
+    pub usage: Option<Usage>,
+}
+
+/// Lists all members by name.
+pub(super) async fn usage(state: Arc<AdminState>) -> Result<Vec<NodeUsage>, Failure> {
+    let absent = state.cluster.peers().into_iter().filter(|status| !status.reachable);
+    let mut all = Vec::from_iter(absent.map(|status| NodeUsage { node: status.peer.name, usage: None }));
+    for (node, answer) in state.hosting.ask_all(&state.cluster, &Question::Usage).await {
+        let usage = if let Answer::Usage(usage) = answer { Some(usage) } else { None };
+        all.push(NodeUsage { node: state.name_of(node), usage });
+    }
+    all.sort_by(|one, other| one.node.cmp(&other.node));
+    Ok(all)
 }
 
 /// Lists the nodes that are drained, nearly full or have another time, and this node's unused or refused public ports,

@@ -127,7 +127,10 @@ pub(super) async fn is_drained(
         | Answer::Objections(_)
         | Answer::Offer { .. }
         | Answer::Role(_)
-        | Answer::Passes(_) => Err(unanswered(state, node, "its reply is no report")),
+        | Answer::Passes(_)
+        | Answer::Noted
+        | Answer::Fitness(_)
+        | Answer::Usage(_) => Err(unanswered(state, node, "its reply is no report")),
     }
 }
 
@@ -150,7 +153,10 @@ async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
             | Answer::Objections(_)
             | Answer::Offer { .. }
             | Answer::Role(_)
-            | Answer::Passes(_) => {}
+            | Answer::Passes(_)
+            | Answer::Noted
+            | Answer::Fitness(_)
+            | Answer::Usage(_) => {}
         }
     }
     let is_unheard = |it: &Definition| it.state == State::Active && !services.contains(&it.name);
@@ -185,7 +191,10 @@ async fn objections(
             | Answer::Report(_)
             | Answer::Offer { .. }
             | Answer::Role(_)
-            | Answer::Passes(_) => {}
+            | Answer::Passes(_)
+            | Answer::Noted
+            | Answer::Fitness(_)
+            | Answer::Usage(_) => {}
         }
     }
     Ok(gravest)

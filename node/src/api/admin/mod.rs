@@ -7,6 +7,7 @@
 //! An error is a [`Failure`](crate::ops::operations::Failure) with status 400, 404, 409 or 500.
 
 pub mod access;
+mod address;
 mod archive;
 pub(crate) mod capacity;
 mod catch_up;

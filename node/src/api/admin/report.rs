@@ -8,6 +8,7 @@ use sustain_proto::{NodeId, ServiceName};
 use super::fallback::Fallback;
 use super::paths::PeerPath;
 use super::types::{PeerView, RemovedView};
+use crate::api::address::AddressReport;
 use crate::api::monitor::overview::Overview;
 use crate::api::monitor::{Transfer, Verdict};
 use crate::archive::ArchiveReport;
@@ -70,6 +71,9 @@ pub struct NodeReport {
     /// The off-site archive, if this node has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveReport>,
+    /// The address at which clients reach all services, if the cluster has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_address: Option<AddressReport>,
 }
 
 /// What a public entry node reports about one service.

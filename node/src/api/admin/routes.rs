@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
+use std::net::Ipv4Addr;
 
 use axum::http::Method;
 use serde::Serialize;
@@ -12,7 +13,8 @@ use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 
 pub use super::access::relay::InputQuery;
 use super::access::{AccessCall, AccessReply, ExportCall};
-pub use super::capacity::Host;
+pub use super::address::AddressChange;
+pub use super::capacity::{Host, NodeUsage};
 pub use super::common_cpu::CpuModel;
 use super::doctor::Finding;
 use super::drain::{DrainCall, Draining};
@@ -75,6 +77,8 @@ routes! {
     ALLOWED: Get<(), BTreeSet<Consent>> = "/v1/allowed";
     /// Reports what each reachable node that stores snapshots offers to a new service.
     HOSTS: Get<(), Vec<Host>> = "/v1/hosts";
+    /// Reports the memory and the space that each node uses.
+    USAGE: Get<(), Vec<NodeUsage>> = "/v1/usage";
     /// Examines the daemon, with its user, sandbox and peers.
     DOCTOR: Get<(), Vec<Finding>> = "/v1/doctor";
 
@@ -147,6 +151,8 @@ routes! {
     TIME_ZONE: Get<(), ClusterZone> = "/v1/time-zone";
     /// Changes it.
     SET_TIME_ZONE: Post<String, ClusterZone> = "/v1/time-zone";
+    /// Sets or removes the address at which clients reach all services, and waits for its holder.
+    SET_ADDRESS: Post<Option<Ipv4Addr>, AddressChange> = "/v1/address";
     /// Lists the recipients of notifications, and the state of the heartbeat.
     NOTIFICATIONS: Get<(), Notifications> = "/v1/notifications";
     /// Changes them.

@@ -93,6 +93,8 @@ pub(super) fn handlers() -> Handlers {
     handlers.post(routes::COLLECT_SERVICE, upkeep::collect_service);
     handlers.get(routes::TIME_ZONE, super::time_zone::get);
     handlers.post(routes::SET_TIME_ZONE, super::time_zone::set);
+    handlers.post(routes::SET_ADDRESS, super::address::set);
+    handlers.get(routes::USAGE, super::capacity::usage);
     super::notifications::register(&mut handlers);
     handlers.post(routes::DRAIN, drain::drain);
     handlers.post(routes::DRAIN_PROGRESS, drain::progress);

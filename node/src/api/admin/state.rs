@@ -57,7 +57,7 @@ impl AdminState {
     }
 
     /// The name of a member, which may be this node.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
         if node == self.cluster.node_id() {
             return self.config.name.clone();
         }

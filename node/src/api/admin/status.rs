@@ -88,6 +88,7 @@ pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>)
         host_warnings: host_warnings(state).iter().map(|(what, next)| format!("{what} {next}")).collect(),
         public_entry: state.table.public().iter().map(public_entry_report).collect(),
         archive: state.archiver.report(),
+        shared_address: state.monitor.address.lock().clone(),
     };
     (node, samples.into_values().flatten().collect())
 }

@@ -31,6 +31,7 @@ use crate::api::monitor::cost::Cost;
 use crate::api::monitor::{Safety, Sample, Transfer, overview};
 use crate::clock;
 use crate::config::DurabilityMode;
+use crate::hosting::usage::Usage;
 use crate::service::service_health::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
@@ -44,6 +45,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl
         node,
         service_health,
         costs: costs.unwrap_or_default(),
+        usage: state.hosting.clone().recent_usage().await,
         sent_bytes,
         now_ms: clock::wall_ms(),
     }
@@ -57,6 +59,7 @@ struct Scrape {
     node: NodeReport,
     service_health: Vec<Sample>,
     costs: BTreeMap<ServiceName, Cost>,
+    usage: Option<Arc<Usage>>,
     sent_bytes: u64,
     now_ms: u64,
 }
@@ -91,6 +94,8 @@ impl Scrape {
             replication.map(|status| status.given_by_nobody.values().sum::<usize>()),
         )?;
         out.node("sustain_bad_packs", "Damaged packs on this node.", Some(self.node.scrub.bad.len()))?;
+        let is_held = self.node.shared_address.as_ref().map(|report| u32::from(report.holder.is_some()));
+        out.node("sustain_address_held", "Whether a reachable node holds the cluster's address.", is_held)?;
         let problems = self.node.problems.as_ref().map(Vec::len);
         out.node("sustain_problems", "Problems that make snapctl status --check fail.", problems)
     }
@@ -197,6 +202,28 @@ impl Scrape {
         let mut family =
             out.0.encode_descriptor("sustain_service_containers", help, None, MetricType::Gauge)?;
         counts.iter().try_for_each(|(labels, count)| family.encode_family(labels)?.encode_gauge(count))
+    }
+
+    fn encode_usage(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let Some(usage) = &self.usage else { return Ok(()) };
+        let help = "Memory of the daemon and its services.";
+        out.node("sustain_memory_bytes", help, Some(saturating(usage.memory_bytes)))?;
+        let help = "Space of the store and the run directory.";
+        out.node("sustain_disk_bytes", help, Some(saturating(usage.disk_bytes)))?;
+        out.node(
+            "sustain_disk_free_bytes",
+            "Space that is left for the store.",
+            usage.disk_free_bytes.map(saturating),
+        )?;
+        let all: Vec<_> = usage.services.iter().collect();
+        let help = "Memory of the VM or the hot standby on this node.";
+        out.services("sustain_service_memory_bytes", help, &all, |it| Some(saturating(it.memory_bytes)))?;
+        let help = "Space of the snapshots and the working files on this node.";
+        out.services("sustain_service_disk_bytes", help, &all, |it| Some(saturating(it.disk_bytes())))?;
+        let help = "Part of that space which only older snapshots need.";
+        out.services("sustain_service_history_bytes", help, &all, |it| {
+            Some(saturating(it.space.history_bytes))
+        })
     }
 
     fn encode_archive(&self, out: &mut Gauges<'_>) -> fmt::Result {
@@ -360,6 +387,7 @@ impl Collector for Scrape {
         self.encode_containers(&mut out)?;
         self.encode_pace(&mut out)?;
         self.encode_transfers(&mut out)?;
+        self.encode_usage(&mut out)?;
         self.encode_archive(&mut out)?;
         self.encode_logs(&mut out)?;
         self.encode_throttles(&mut out)?;
@@ -455,7 +483,14 @@ mod tests {
         let mut node: NodeReport = serde_json::from_value(node).unwrap();
         node.keeping =
             Some(ReplicationStatus { margin: -2, missing_parts: 3, ..ReplicationStatus::default() });
-        Scrape { node, service_health: Vec::new(), costs: BTreeMap::new(), sent_bytes: 7, now_ms: 3_500 }
+        Scrape {
+            node,
+            service_health: Vec::new(),
+            costs: BTreeMap::new(),
+            usage: None,
+            sent_bytes: 7,
+            now_ms: 3_500,
+        }
     }
 
     #[test]

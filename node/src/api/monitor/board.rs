@@ -102,6 +102,7 @@ pub(crate) struct Board {
     pub(crate) stored: Vec<ServiceName>,
     pub(crate) transfers: Vec<Transfer>,
     pub(crate) restore_points: RestorePoints,
+    pub(crate) usage: Option<std::sync::Arc<crate::hosting::usage::Usage>>,
     isolation: Isolation,
 }
 

@@ -77,6 +77,7 @@ pub(crate) struct Monitor {
     /// The thread that lists restore points holds this lock, so that a hung disk blocks only one thread.
     listing: Arc<tokio::sync::Mutex<()>>,
     pub(super) deliveries: notify::Deliveries,
+    pub(super) address: Mutex<Option<super::address::AddressReport>>,
 }
 
 impl Monitor {
@@ -205,10 +206,12 @@ async fn watch_node(state: &AdminState) {
             .filter(|name| !is_deleted(name) && services.iter().all(|service| service.name() != name))
             .collect();
         let restore_points = restore_points::list(state).await;
+        let usage = state.hosting.clone().recent_usage().await;
         {
             let board = &mut state.monitor.sampled.lock().board;
             board.findings = findings;
             board.stored = stored;
+            board.usage = usage;
             board.transfers = transfers;
             board.restore_points = restore_points;
         }

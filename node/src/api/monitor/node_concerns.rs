@@ -7,6 +7,7 @@ use sustain_proto::human::counted;
 use sustain_store::BadPack;
 
 use super::concern::{Concern, Impact, listed};
+use crate::api::address::AddressReport;
 use crate::api::admin::AdminState;
 use crate::api::admin::capacity::host_warnings;
 use crate::api::notify::{apprise, heartbeat};
@@ -55,6 +56,7 @@ pub(crate) fn node_concerns(
     };
     all.extend(state.archiver.problems().into_iter().map(|detail| fault(&what, detail)));
     all.extend(of_settings(state));
+    all.extend(state.monitor.address.lock().iter().flat_map(of_address));
     all
 }
 
@@ -93,6 +95,39 @@ fn of_settings(state: &AdminState) -> Vec<Concern> {
         let next = "Continue it if the former cluster is gone.";
         let concern = Concern::new(Impact::Remark, "The heartbeat is paused since the recovery.", next);
         all.push(concern.command("snapctl notify heartbeat --resume"));
+    }
+    all
+}
+
+fn of_address(report: &AddressReport) -> Vec<Concern> {
+    let address = report.address;
+    let mut all = Vec::new();
+    if report.is_paused {
+        all.push(fault(
+            "The cluster's address is paused since the recovery.",
+            format!(
+                "{address} is paused since the recovery; if the former cluster is gone, run \
+                 `snapctl address set {address}`"
+            ),
+        ));
+    }
+    if report.is_missing {
+        all.push(fault(
+            "No node holds the cluster's address.",
+            format!("no reachable node holds the address {address}"),
+        ));
+    }
+    if report.is_contested {
+        all.push(fault(
+            "Another machine uses the cluster's address.",
+            format!("another machine answers for {address}; keep it out of the router's range for DHCP"),
+        ));
+    }
+    if let Some(why) = &report.obstacle {
+        all.push(fault(
+            "This node cannot hold the cluster's address.",
+            format!("this node cannot hold {address}: {why}"),
+        ));
     }
     all
 }

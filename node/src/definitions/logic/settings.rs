@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::Ipv4Addr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,6 +24,8 @@ pub(crate) const CALENDAR: ServiceId = ServiceId(1);
 pub(crate) const RECIPIENTS: ServiceId = ServiceId(2);
 /// The encrypted record with the [`Heartbeat`], if there is one.
 pub(crate) const HEARTBEAT: ServiceId = ServiceId(3);
+/// The record with the [`SharedAddress`], if there is one.
+pub(crate) const ADDRESS: ServiceId = ServiceId(4);
 
 const KEY_CONTEXT: &str = "sustain 2027 cluster setting key v1";
 
@@ -79,6 +82,16 @@ pub(crate) struct Heartbeat {
     pub(crate) set_on: NodeId,
 }
 
+/// The address at which clients on the LAN reach all services.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SharedAddress {
+    pub(crate) address: Ipv4Addr,
+    /// The failure domain of the nodes that may hold it.
+    pub(crate) domain: String,
+    /// The node on which it was set. A recovered cluster has never had that member.
+    pub(crate) set_on: NodeId,
+}
+
 /// The key of one revision of an encrypted record. It encrypts nothing else, so its nonce is constant.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecordKey([u8; 32]);
@@ -128,6 +141,18 @@ mod tests {
     #[test]
     fn concurrent_additions_are_both_kept() {
         assert_eq!(recipients(&["a", "b"]).union(recipients(&["a", "c"])), recipients(&["a", "b", "c"]));
+    }
+
+    #[test]
+    fn the_address_is_frozen() {
+        let text = format!(r#"{{"address":"192.0.2.100","domain":"home","set_on":"{}"}}"#, "02".repeat(32));
+        let value = SharedAddress {
+            address: [192, 0, 2, 100].into(),
+            domain: "home".to_owned(),
+            set_on: NodeId::from_bytes([2; 32]),
+        };
+        assert_eq!(serde_json::to_string(&value).unwrap(), text);
+        assert_eq!(serde_json::from_str::<SharedAddress>(&text).unwrap(), value);
     }
 
     #[test]

@@ -29,6 +29,7 @@ use crate::exit;
 use crate::{clock, limits};
 
 pub(crate) use super::snapshot_name::contents_hint;
+pub use super::snapshot_name::newest_branch;
 pub(crate) use crate::failure::VERIFY_HINT;
 pub use crate::failure::{Failure, exit_code};
 pub(crate) use paths::CallerView;

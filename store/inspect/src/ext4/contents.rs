@@ -1,5 +1,7 @@
 //! The contents of files, directories and symbolic links, and their extended attributes.
 
+use std::ops::Range;
+
 use super::attributes::{self, Attribute, INLINE_DATA, StoredValue};
 use super::directory::{Entry, entries};
 use super::image::Image;
@@ -53,6 +55,29 @@ impl<B: Bytes> Image<B> {
             }
             Ok(())
         })
+    }
+
+    /// The parts of a file for which [`Self::data`] has data.
+    pub(crate) fn data_ranges(&self, inode: &Inode) -> Result<Vec<Range<u64>>, Ext4Fault> {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        if let Layout::Inline { rest } = &inode.layout {
+            let bytes = inode.root.len() + inline_rest(rest.as_deref())?.len();
+            ranges.push(0..inode.bytes.min(bytes as u64));
+            return Ok(ranges);
+        }
+        let block_bytes = self.superblock().block_bytes;
+        self.extents::<Ext4Fault>(inode, &mut |extent| {
+            let start = extent.logical * block_bytes;
+            let end = inode.bytes.min(start + extent.blocks * block_bytes);
+            if extent.is_written && start < end {
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = end,
+                    _ => ranges.push(start..end),
+                }
+            }
+            Ok(())
+        })?;
+        Ok(ranges)
     }
 
     /// Calls `each` for every entry of a directory, except `.` and `..`.

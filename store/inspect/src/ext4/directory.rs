@@ -10,6 +10,8 @@ const HEADER_BYTES: usize = 8;
 pub(crate) struct Entry<'a> {
     pub(crate) inode: u32,
     pub(crate) name: &'a [u8],
+    /// False only if the entry records another type, which old file systems never do.
+    pub(crate) may_be_directory: bool,
 }
 
 /// The entries of a block, except `.` and `..`. Iteration ends after an error.
@@ -33,7 +35,7 @@ pub(crate) fn entries(block: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, Ex
             rest = &rest[length..];
             let name = &entry[HEADER_BYTES..name_end];
             if inode != 0 && !matches!(name, b"." | b"..") {
-                return Some(Ok(Entry { inode, name }));
+                return Some(Ok(Entry { inode, name, may_be_directory: matches!(entry[7], 0 | 2) }));
             }
         }
         None
@@ -59,7 +61,7 @@ mod tests {
         let block =
             [entry(2, 12, b"."), entry(2, 12, b".."), entry(0, 16, b"gone"), entry(9, 12, b"abc")].concat();
         let found: Vec<_> = entries(&block).map(|name| name.unwrap()).collect();
-        assert_eq!(found, [Entry { inode: 9, name: b"abc" }]);
+        assert_eq!(found, [Entry { inode: 9, name: b"abc", may_be_directory: false }]);
         let broken = [entry(9, 12, b"abc"), vec![0; 20]].concat();
         assert!(entries(&broken).nth(1).unwrap().is_err());
         assert_eq!(entries(&broken).count(), 2);

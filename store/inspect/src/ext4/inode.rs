@@ -18,7 +18,7 @@ const ROOT_BYTES: usize = 60;
 const BASIC_BYTES: usize = 128;
 
 /// A file type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum InodeKind {
     /// A regular file.
@@ -52,7 +52,7 @@ pub(crate) enum Layout {
 }
 
 /// A time since 1970.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Time {
     pub(crate) seconds: i64,
     pub(crate) nanoseconds: u32,
@@ -71,6 +71,8 @@ pub(crate) struct Inode {
     pub(crate) gid: u32,
     pub(crate) accessed: Time,
     pub(crate) modified: Time,
+    /// The size of its blocks on the disk.
+    pub(crate) allocated_bytes: u64,
     pub(super) layout: Layout,
     pub(super) root: [u8; ROOT_BYTES],
     /// The end of the inode, which may have extended attributes.
@@ -123,6 +125,7 @@ impl Inode {
             gid: id(0x7A, 0x18),
             accessed: time(le32(fields, 0x8), le32(fields, 0x8C)),
             modified: time(le32(fields, 0x10), le32(fields, 0x88)),
+            allocated_bytes: joined(le16(fields, 0x74).into(), le32(fields, 0x1C)) * 512,
             layout,
             root: fields.get(0x28..0x28 + ROOT_BYTES)?.try_into().ok()?,
             attribute_space: if le32(space, 0) == 0 { Vec::new() } else { space.to_vec() },

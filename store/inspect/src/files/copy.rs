@@ -99,8 +99,16 @@ pub fn stream(from: &FileSystem<'_>, source: &Path, out: &mut dyn Write) -> Resu
     if inode.kind != InodeKind::File {
         return Err(FileError::NotRegular);
     }
+    write_with_zeros(from, &Node { spot, inode }, out)
+}
+
+pub(super) fn write_with_zeros(
+    from: &FileSystem<'_>,
+    Node { spot, inode }: &Node,
+    out: &mut dyn Write,
+) -> Result<(), FileError> {
     let mut end = 0;
-    from.image(spot).data::<FileError>(&inode, &mut |offset, data| {
+    from.image(*spot).data::<FileError>(inode, &mut |offset, data| {
         io::copy(&mut io::repeat(0).take(offset - end), out)?;
         end = offset + data.len() as u64;
         Ok(out.write_all(data)?)

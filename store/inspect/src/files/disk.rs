@@ -22,6 +22,16 @@ use crate::view::{ChunkFault, Chunks, RegionView};
 const APPLIANCE_FILE: &str = "/usr/lib/sustain/system";
 const APPLIANCE_FSTAB: &[u8] = b"/dev/vda2 /data ext4";
 
+/// Decoded chunks. The disks of one service's snapshots have most of theirs in common.
+#[derive(Debug)]
+pub struct ChunkCache(Arc<Chunks>);
+
+impl Default for ChunkCache {
+    fn default() -> Self {
+        Self(Arc::new(Chunks::new(limits::DISK_CACHE_BYTES)))
+    }
+}
+
 /// A disk with its volumes.
 pub struct Disk {
     bytes: Box<dyn Bytes>,
@@ -34,7 +44,19 @@ impl Disk {
     /// # Errors
     /// If a chunk cannot be read.
     pub fn open(reader: Arc<SnapshotReader>, region: &RegionName) -> Result<Option<Self>, ChunkFault> {
-        let view = RegionView::new(reader, Arc::new(Chunks::new(limits::CHUNK_CACHE_BYTES)), region);
+        Self::open_with(reader, region, &ChunkCache(Arc::new(Chunks::new(limits::CHUNK_CACHE_BYTES))))
+    }
+
+    /// Like [`Self::open`], with a cache that other disks share.
+    ///
+    /// # Errors
+    /// If a chunk cannot be read.
+    pub fn open_with(
+        reader: Arc<SnapshotReader>,
+        region: &RegionName,
+        cache: &ChunkCache,
+    ) -> Result<Option<Self>, ChunkFault> {
+        let view = RegionView::new(reader, cache.0.clone(), region);
         view.map(|view| Self::new(Box::new(view))).transpose()
     }
 

@@ -214,7 +214,7 @@ impl<'a> FileSystem<'a> {
         Ok(listing)
     }
 
-    fn describe(&self, name: &OsStr, Node { spot, inode }: &Node) -> Result<FileInfo, FileError> {
+    pub(super) fn describe(&self, name: &OsStr, Node { spot, inode }: &Node) -> Result<FileInfo, FileError> {
         let target =
             if inode.kind == InodeKind::Link { Some(self.image(*spot).target(inode)?) } else { None };
         Ok(FileInfo {

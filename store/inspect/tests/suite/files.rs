@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use sustain_inspect::{CopyOptions, FileError, copy, stream};
+use sustain_inspect::{CopyOptions, FileError, Packing, copy, measure, pack, stream};
 use sustain_store::Progress;
 use sustain_testkit::host::{Need, lacks};
 
@@ -292,4 +292,60 @@ fn any_pattern_of_holes_is_copied_and_streamed() {
         stream(&guest.disk().file_system(None).unwrap(), "/file".as_ref(), &mut streamed).unwrap();
         prop_assert!(streamed == guest.read("root/file"));
     });
+}
+
+/// Unpacks the archive of a path with GNU tar, into `unpacked`.
+fn unpack(guest: &Guest, path: &str, top: &str, is_exact: bool) {
+    let disk = guest.disk();
+    let files = disk.file_system(None).unwrap();
+    let packing = Packing { path: path.as_ref(), top: top.as_ref(), is_exact };
+    let mut archive = Vec::new();
+    let packed = pack(&files, packing, &mut archive).unwrap();
+    assert_eq!([packed.bytes, measure(&files, packing).unwrap().bytes], [archive.len() as u64; 2]);
+    guest.write("archive.tar", archive);
+    fs::create_dir(guest.path("unpacked")).unwrap();
+    guest.run("tar", "-C unpacked --xattrs --xattrs-include=* -xpf archive.tar");
+    assert!(guest.path("unpacked/end").exists());
+}
+
+#[test]
+fn tar_unpacks_an_archive_to_the_same_tree() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    for (options, is_exact) in
+        [("-text4 -b4096 -Oinline_data", true), (FORMATS[4], true), (FORMATS[0], false)]
+    {
+        let guest = varied();
+        let sparse = File::create(guest.path("root/a/sparse")).unwrap();
+        for offset in [8_192, 1 << 20] {
+            sparse.write_all_at(&noise(offset, 700), offset).unwrap();
+        }
+        sparse.set_len(9 << 20).unwrap();
+        guest.format(options, "16M");
+        guest.debugfs("ea_set /sizes/1 user.a=b red\nsif /a/sparse size 9437184");
+        unpack(&guest, "/", "/", is_exact);
+        assert_same(&tree(&guest.path("unpacked/copy")), &tree(&guest.path("root")), options);
+        let found = |name: &str| guest.path(format!("unpacked/copy/{name}")).metadata().unwrap();
+        assert_eq!(found("a/second").ino(), found("sizes/100").ino(), "{options}");
+        let mut value = [0; 3];
+        let read = rustix::fs::getxattr(guest.path("unpacked/copy/sizes/1"), "user.a=b", &mut value[..]);
+        assert_eq!(
+            [read.is_ok() && value == *b"red", found("a/sparse").blocks() < 1_000],
+            [is_exact; 2],
+            "{options}"
+        );
+    }
+}
+
+#[test]
+fn an_archive_has_the_directories_above_its_path_but_not_their_other_entries() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    let guest = varied();
+    guest.format(FORMATS[0], "16M");
+    unpack(&guest, "/a/second", "/a", true);
+    assert_eq!(names(&guest.path("unpacked/copy")), ["second"]);
+    assert_eq!(guest.path("unpacked/copy").metadata().unwrap().mode() & 0o777, 0o750);
 }

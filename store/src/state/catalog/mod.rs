@@ -47,7 +47,7 @@ use lost::Lost;
 use manifest_file::read_manifest;
 use pins::Pins;
 use processes::Registration;
-use view::{Snapshot, State};
+use view::{KnownBranches, Snapshot, State};
 
 /// The visible state of a store, and the locks and pins that protect it.
 ///
@@ -132,7 +132,7 @@ impl Catalog {
     }
 
     /// Replaces the caller's knowledge of a service's branches.
-    pub(crate) fn know_branches(&self, service: &ServiceName, branches: crate::KnownBranches) {
+    pub(crate) fn know_branches(&self, service: &ServiceName, branches: KnownBranches) {
         self.state.write().branches.insert(service.clone(), branches);
     }
 

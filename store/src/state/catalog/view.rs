@@ -4,12 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_proto::{
-    Held, PackId, PackRef, PageSummary, ServiceName, SnapshotId, SnapshotKind, Term, VersionedManifest,
+    Held, Lineage, PackId, PackRef, PageSummary, ServiceName, SnapshotId, SnapshotKind, Term,
+    VersionedManifest,
 };
 
 use super::inventory::{Inventory, Turnover};
-use crate::KnownBranches;
 use crate::state::journal::contents::{Changes, Contents, update};
+
+/// What the cluster knows of a service's branches.
+#[derive(Debug, Clone, Default)]
+pub struct KnownBranches {
+    /// Where terms branched off.
+    pub lineage: Lineage,
+    /// The heads that were merged into durable snapshots. The snapshot that names such a head as its parent may be
+    /// gone or may never arrive, and a rebase changes the head's id.
+    pub merged: BTreeSet<Held>,
+}
 
 /// A visible snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]

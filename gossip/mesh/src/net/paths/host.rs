@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
+use if_addrs::{IfAddr, Ifv4Addr, Interface};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use sustain_proto::address::{Address, is_private};
 
@@ -63,9 +64,11 @@ pub(super) fn own_addresses(
 /// The addresses of the host's interfaces in the families of `local`. Global ones alternate with private ones, so that
 /// neither temporary IPv6 addresses nor container bridges displace the other kind.
 fn interfaces(local: SocketAddr) -> Vec<SocketAddr> {
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let usable = interfaces
-        .filter(|it| !it.is_loopback() && !it.is_link_local() && (local.is_ipv6() || it.ip().is_ipv4()));
+        .iter()
+        .filter(|it| !it.is_loopback() && !it.is_link_local() && (local.is_ipv6() || it.ip().is_ipv4()))
+        .filter(|it| !is_floating(it, &interfaces));
     let mut counts = [0; 2];
     let mut ranked: Vec<(usize, SocketAddr)> = Vec::new();
     for interface in usable {
@@ -75,6 +78,15 @@ fn interfaces(local: SocketAddr) -> Vec<SocketAddr> {
     }
     ranked.sort();
     ranked.into_iter().map(|(_, address)| address).collect()
+}
+
+/// Whether an address may move to another host, as the cluster's does: it is a single one in a network of this host.
+fn is_floating(address: &Interface, all: &[Interface]) -> bool {
+    let IfAddr::V4(Ifv4Addr { ip, prefixlen: 32, .. }) = address.addr else { return false };
+    all.iter().any(|other| match &other.addr {
+        IfAddr::V4(network) => network.prefixlen < 32 && network.ip & network.netmask == ip & network.netmask,
+        IfAddr::V6(_) => false,
+    })
 }
 
 #[cfg(test)]

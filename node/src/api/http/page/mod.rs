@@ -9,6 +9,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use sustain_gossip::PeerStatus;
+use sustain_proto::human::Size;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::probes::unresponsive;
@@ -18,6 +19,8 @@ use crate::api::monitor::overview::{self, Protocol};
 use crate::api::monitor::restore_points::RestorePoint;
 use crate::api::monitor::timeline::Timeline;
 use crate::api::monitor::{Board, Failover, Finding, Tracked, Verdict, graph};
+use crate::archive::ArchiveReport;
+use crate::hosting::usage::{ServiceUsage, Usage};
 use crate::service::application::Application;
 use crate::service::service_health::{ServiceHealth, StandbyHealth};
 
@@ -56,6 +59,10 @@ struct Data<'a> {
     findings: &'a [Finding],
     /// The description, the bytes done and the size of each large transfer.
     transfers: Vec<(String, u64, u64)>,
+    /// What this node uses, in words.
+    usage: Option<String>,
+    /// The node that holds the cluster's address.
+    address_holder: Option<String>,
     members: usize,
     reachable: usize,
     nodes: Vec<Node<'a>>,
@@ -78,6 +85,13 @@ struct Service<'a> {
     cost: Option<String>,
     advice: Option<String>,
     application: Option<Application>,
+    /// What the service uses on this node, in words.
+    usage: Option<String>,
+    /// Whether this node has an archive, and the time since that last had the newest snapshot.
+    has_archive: bool,
+    backup_age_ms: Option<u64>,
+    /// The first name by which the service's shared ports lead to it.
+    hostname: Option<String>,
 }
 
 /// A port without its address, because the page needs no authentication.
@@ -86,6 +100,7 @@ struct PublicPort {
     protocol: Protocol,
     host_port: u16,
     guest_port: u16,
+    is_shared: bool,
 }
 
 /// A restore point without the names of its pins, because the page needs no authentication.
@@ -155,10 +170,13 @@ fn assemble<'a>(
     });
     let mut nodes: Vec<Node<'_>> = std::iter::once(own).chain(others).take(NODES_MAX).collect();
     nodes.sort_by_key(|node| node.name);
+    let archive = state.archiver.report();
     Data {
+        usage: board.usage.as_deref().map(describe_usage),
+        address_holder: state.monitor.address.lock().as_ref().and_then(|report| report.holder.clone()),
         cluster: &state.config.cluster,
         node: &state.config.name,
-        services: all.into_iter().map(|tracked| service(state, tracked)).collect(),
+        services: all.into_iter().map(|tracked| service(state, board, archive.as_ref(), tracked)).collect(),
         stored: &board.stored,
         findings: &board.findings,
         transfers: board.transfers.iter().map(|it| (it.to_string(), it.bytes_done, it.bytes_total)).collect(),
@@ -184,11 +202,34 @@ fn restore_points(board: &Board, service: &ServiceName) -> Option<Vec<PublicRest
     Some(board.restore_points.get(service)?.iter().map(public).collect())
 }
 
-fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
-    let ports = overview::ports(state, &tracked.verdict.service).into_iter().map(|port| PublicPort {
+fn describe_usage(usage: &Usage) -> String {
+    let free = usage.disk_free_bytes.map(|bytes| format!(", with {} free", Size(bytes))).unwrap_or_default();
+    format!("{} of memory and {} of disk{free}", Size(usage.memory_bytes), Size(usage.disk_bytes))
+}
+
+fn describe_service_usage(usage: &ServiceUsage) -> String {
+    let history = Size(usage.space.history_bytes);
+    format!(
+        "{} of memory, and {} of disk with {history} of history",
+        Size(usage.memory_bytes),
+        Size(usage.disk_bytes())
+    )
+}
+
+fn service<'a>(
+    state: &AdminState,
+    board: &Board,
+    archive: Option<&ArchiveReport>,
+    tracked: &'a Tracked,
+) -> Service<'a> {
+    let name = &tracked.verdict.service;
+    let archived = archive.and_then(|archive| archive.services.iter().find(|it| it.service == *name));
+    let hostnames = state.settings_of(name).map(|it| it.hostnames.clone()).unwrap_or_default();
+    let ports = overview::ports(state, name).into_iter().map(|port| PublicPort {
         protocol: port.protocol,
         host_port: port.listen.port(),
         guest_port: port.guest_port,
+        is_shared: port.is_shared,
     });
     let service_health = tracked.service_health.as_ref();
     let primary = service_health
@@ -198,6 +239,10 @@ fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
     let cost = overview::cost(state, tracked);
     Service {
         verdict: &tracked.verdict,
+        usage: board.usage.as_ref().and_then(|usage| usage.services.get(name)).map(describe_service_usage),
+        has_archive: archive.is_some(),
+        backup_age_ms: archived.and_then(|it| it.age_ms),
+        hostname: hostnames.iter().map(ToString::to_string).find(|name| !name.contains('*')),
         primary: primary.map(|primary| primary.name.as_str()),
         is_sync: service_health.is_some_and(|service_health| service_health.has_log()),
         is_disk_only: service_health.is_some_and(|service_health| service_health.is_disk_only),

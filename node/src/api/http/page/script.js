@@ -45,6 +45,10 @@ const OUTCOMES = {
   superseded: "Nothing lost",
   unmerged: "Not merged",
 };
+// The guest's ports on which a browser is unlikely to get an answer, and those on which it probably needs TLS.
+const OTHER_PORTS = [21, 22, 23, 25, 53, 110, 139, 143, 389, 445, 465, 587, 636, 853, 993, 995, 1883, 2049, 2222, 3306,
+  3389, 4190, 5222, 5269, 5432, 5900, 6379, 8883, 22000];
+const TLS_PORTS = [443, 8443, 9443];
 const RANGES = { "5m": "5 min", "1h": "1 hour", "24h": "24 hours" };
 
 let data = null;
@@ -160,13 +164,34 @@ function containerStates({ containers }) {
   return containers.map(({ name, state }) => `${name} (${state})`).join(", ") || "None";
 }
 
-function facts({ last_failover, ports, traffic, cost, advice, primary, application }) {
+// A link to the service's web pages, through the node at which this page was opened unless the service has a name.
+function link({ ports, hostname }) {
+  const usable = ports.filter(({ protocol, guest_port, is_shared }) =>
+    protocol === "tcp" && !OTHER_PORTS.includes(guest_port) && (!is_shared || hostname !== null));
+  const isTls = ({ guest_port }) => TLS_PORTS.includes(guest_port);
+  const port = usable.find(isTls) ?? usable.find(({ guest_port }) => guest_port === 80) ?? usable[0];
+  if (!port) return null;
+  const url = URL.parse(`${isTls(port) ? "https" : "http"}://${port.is_shared ? hostname : location.hostname}:${port.host_port}`);
+  return url && html("a", { href: url.href, rel: "noreferrer" }, url.origin);
+}
+
+function backup({ has_archive, backup_age_ms }) {
+  if (!has_archive) return "This node has no archive";
+  return backup_age_ms === null ? "None yet" : `${elapsed(backup_age_ms)} ago`;
+}
+
+function facts(service) {
+  const { last_failover, ports, traffic, cost, advice, primary, application, usage } = service;
+  const address = link(service);
   const port = ({ protocol, host_port, guest_port }) => `${host_port} to ${guest_port}/${protocol}`;
   const unmeasured = primary === null || primary === data.node ? "Not measured yet" : `See the page of ${primary}`;
   return definitions("facts", [
+    ...(address ? [["Open", address]] : []),
+    ["Last backup", backup(service)],
     ["Last failover", last_failover ? failover(last_failover) : "None seen since this node started"],
     ["Ports", ports.map(port).join(", ") || "None"],
     ["Traffic", traffic ?? unmeasured],
+    ...(usage ? [["On this node", usage]] : []),
     ...(cost ? [["Cost", cost]] : []),
     ...(advice ? [["Advice", advice]] : []),
     ...(application ? [["Containers", containerStates(application)]] : []),
@@ -232,7 +257,9 @@ function nodeTile(node) {
   const domain = isWitness(node) ? "" : node.domain;
   return html("li", "card node", icon(tone),
     html("div", "", html("strong", "", node.name),
-      html("span", "quiet", node.is_own ? "This node" : reach, domain && ` \u00b7 ${domain}`)),
+      html("span", "quiet", node.is_own ? "This node" : reach, domain && ` \u00b7 ${domain}`),
+      node.name === data.address_holder && html("span", "quiet", "Holds the cluster's address"),
+      node.is_own && data.usage && html("span", "quiet", data.usage)),
     role && html("span", `tag ${node.role}`, role));
 }
 
