@@ -29,7 +29,7 @@ const BLOCKED_CALLS_GRACE: Duration = Duration::from_secs(5);
 /// Run a node: store snapshots, monitor the primary, and take over if it fails
 ///
 /// Runs in the foreground and logs to standard error. On Ctrl-C or SIGTERM, the node hands its services over to other
-/// nodes without data loss, which takes seconds, and exits. A second signal stops it immediately.
+/// nodes, which takes seconds, and exits. A second signal stops it immediately.
 ///
 /// `snapctl init` and `snapctl join` set up sustain.service, which runs this command as the user `sustain`.
 ///
