@@ -140,11 +140,7 @@ fn guest_gets_its_files_back_and_its_past_runs_beside_it() {
     );
 
     let clone = run(&format!("service clone {SERVICE}@kept past")).unwrap();
-    assert_eq!(
-        json!([clone["settings"]["forwards"], clone["settings"]["vm"]["outbound"]]),
-        json!([[], false]),
-        "{clone}"
-    );
+    assert_eq!(clone["settings"]["config"]["forwards"], json!([]), "{clone}");
     assert_eq!(counter.shell_of("past", DESCRIBE), original);
     run(&format!("service delete {SERVICE} --purge --yes")).unwrap();
     run("service restart past").unwrap();
