@@ -187,9 +187,11 @@ fn the_heartbeat_stops_while_only_one_of_the_pcs_has_a_problem() {
     let other = usize::from(id(0) < id(1));
     cluster.kill(other);
     spawn_with(&mut cluster, other as u8, "PATH", "/nonexistent");
+    cluster.wait("a failed check", || {
+        let (code, output) = attempt(&cluster, other, &["status", "--check"], "");
+        (code != 0 && output.contains("apt install apprise")).then_some(())
+    });
     cluster.wait("a passed check", || cluster.at(1 - other, &["status", "--check"]));
-    let (code, output) = attempt(&cluster, other, &["status", "--check"], "");
-    assert!(code != 0 && output.contains("apt install apprise"), "{output}");
 
     assert_eq!(attempt(&cluster, 0, &["notify", "heartbeat", &monitor.url("json")], "").0, 2);
     assert_eq!(run(&cluster, 0, &["notify", "heartbeat", &monitor.url("http")])["heartbeat"], "on");

@@ -61,7 +61,9 @@ fn health_and_metrics_follow_a_failover_and_the_loss_of_the_majority() {
             let is_served = ["\n{} ", "\n{}{", "# TYPE {} "]
                 .iter()
                 .any(|form| metrics.contains(&form.replace("{}", name)));
-            assert!(is_served, "{document} names {name}, which is not in\n{metrics}");
+            // This cluster has no address.
+            let is_expected = name != "sustain_address_held";
+            assert_eq!(is_served, is_expected, "{document} names {name}, and the metrics are\n{metrics}");
         }
     }
 
