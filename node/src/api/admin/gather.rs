@@ -1,6 +1,6 @@
 //! The routes that restore a snapshot into a directory and report the progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
@@ -143,9 +143,10 @@ pub(super) async fn gather(
     }
     let started = Instant::now();
     let watched = Call::begin(&state.gathers, call.watch);
-    let mut waiting = candidates(&state, &call.snapshot).await?.into_iter().peekable();
+    let mut waiting = VecDeque::from(candidates(&state, &call.snapshot).await?);
     let mut passed_over = Vec::new();
-    while let Some(candidate) = waiting.next() {
+    let mut choices = 1;
+    while let Some(candidate) = waiting.pop_front() {
         let gathered = if fetch_only {
             fetch_one(&state, candidate.id, &watched.watch).await
         } else {
@@ -162,7 +163,17 @@ pub(super) async fn gather(
             }
             Err(failure) => failure,
         };
-        if waiting.peek().is_none() || !may_spare_older(&failure) {
+        // A rebase removes the packs of a snapshot to which it gives a new ID.
+        if may_spare_older(&failure)
+            && choices < limits::CHOICES_MAX
+            && let Ok(id) = operations::resolve(&state.store, &candidate.id.to_string())
+            && id != candidate.id
+        {
+            choices += 1;
+            waiting.push_front(Candidate { id, ..candidate });
+            continue;
+        }
+        if waiting.is_empty() || !may_spare_older(&failure) {
             return Err(failure);
         }
         tracing::warn!(snapshot = %candidate.id, reason = failure.error, "falling back to an older snapshot");
