@@ -143,6 +143,6 @@ fn guest_gets_its_files_back_and_its_past_runs_beside_it() {
     assert_eq!(clone["settings"]["config"]["forwards"], json!([]), "{clone}");
     assert_eq!(counter.shell_of("past", DESCRIBE), original);
     run(&format!("service delete {SERVICE} --purge --yes")).unwrap();
-    run("service restart past").unwrap();
+    run("service restart past --yes").unwrap();
     assert_eq!(counter.shell_of("past", DESCRIBE), original);
 }
