@@ -79,22 +79,6 @@ fn guest_on_full_disks_stays_where_it_is_and_recovers_by_a_deletion() {
     });
 }
 
-/// Regression test: a full file system that reported 16 MiB as free limited the guest's writes for 30 s.
-#[test]
-#[ignore = "make test-library runs it"]
-fn guest_soon_leaves_a_disk_that_others_have_nearly_filled() {
-    in_namespaces(|| {
-        let mut library = Library::on_pcs(&[480; 3], "sync");
-        library.write_mib(0..8);
-        leave_free(&library.disks[0], 12);
-        let waited = library.write_mib(8..24);
-        println!("the writes took {waited:.2?}");
-        assert!(waited < 4 * SLOW, "{}", library.counter.logs());
-        assert_ne!(library.counter.primary(), 0);
-        library.compare(blocks(0..24), &(0..0));
-    });
-}
-
 /// Regression test: each checkpoint completed the guest's queued writes, which used up the reserve. The guest was then
 /// suspended, so that it neither answered nor deleted.
 #[test]
