@@ -45,9 +45,6 @@ const RESERVE_SNAPSHOTS: u64 = 2;
 const SHORTAGE_SHOWN_MS: u64 = 10_000;
 const SHORTAGE_LEFT_MS: u64 = 30_000;
 
-/// The time before the service moves if no such snapshot fits. Clients would wait for nothing.
-const CRAMPED_LEFT_MS: u64 = 3_000;
-
 /// The primary's problems that every node shows.
 const SHARED: [ProblemKind; 10] = [
     ProblemKind::LanLink,
@@ -455,8 +452,7 @@ impl Host {
     pub(crate) fn manage_reserve(&mut self, cx: &Context, machine: &Machine, is_handing_over: bool) -> bool {
         let now_ms = cx.now_ms();
         let is_serving = machine.role() == Role::Server && !is_handing_over && !machine.is_switching();
-        let patience_ms = if self.findings.borrow().is_cramped { CRAMPED_LEFT_MS } else { SHORTAGE_LEFT_MS };
-        let is_full = self.is_disk_full() || self.is_short_for(now_ms, patience_ms);
+        let is_full = self.is_disk_full() || self.is_short_for(now_ms, SHORTAGE_LEFT_MS);
         let evacuates = is_serving
             && is_full
             && now_ms >= self.evacuated_until_ms

@@ -19,9 +19,6 @@ use crate::service::vm::HotLink;
 /// A file system with less free space counts as full. A guess: the delta of a quiet service is far smaller.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// With less, a snapshot fits only if the guest has written next to nothing. A full disk can report half as much.
-const CRAMPED_BYTES: u64 = 32 << 20;
-
 /// Reserved in the `run` directory and freed at once for a last snapshot, which other processes write there. A guess.
 const RUN_RESERVE_BYTES: u64 = 16 << 20;
 
@@ -54,8 +51,6 @@ pub(super) struct Findings {
     pub(super) disk_shortage: Option<String>,
     /// The space of the store as it would be without the reserves for a last snapshot.
     pub(super) level: Option<Level>,
-    /// Whether the store has too little space for a snapshot that would end a limit of the guest's writes.
-    pub(super) is_cramped: bool,
     pub(super) replica_error: Option<String>,
     pub(super) driver_error: Option<String>,
     pub(super) lan_error: Option<String>,
@@ -177,18 +172,12 @@ pub(super) async fn monitor_host(
         }
         let current = *orders.borrow_and_update();
         let store = settings.store.clone();
-        let check = move || {
-            let shortage = directories.check(current);
-            let is_cramped = directories.store.free_bytes().is_some_and(|bytes| bytes < CRAMPED_BYTES);
-            (shortage, is_cramped, directories.level(store.reserve_bytes()), directories)
-        };
-        let Ok((shortage, is_cramped, level, same)) = tokio::task::spawn_blocking(check).await else {
-            return;
-        };
+        let check =
+            move || (directories.check(current), directories.level(store.reserve_bytes()), directories);
+        let Ok((shortage, level, same)) = tokio::task::spawn_blocking(check).await else { return };
         directories = same;
         findings.send_modify(|found| {
             found.disk_shortage = shortage;
-            found.is_cramped = is_cramped;
             found.level = level;
         });
         if Instant::now() >= replica_due {
