@@ -113,7 +113,8 @@ impl Decision {
         rules: KeepRules<'_>,
         ends: bool,
     ) -> Vec<Arc<Snapshot>> {
-        let (ancestry, mut reasons) = (Ancestry::of(known, rules.branches), holds(known, promoted, rules));
+        let ancestry = Ancestry::of(known, rules.branches);
+        let mut reasons = holds(known, promoted, rules);
         let is_wanted = |snapshot: &Snapshot, why: &Reason| match why {
             Reason::Pinned { .. } => true,
             _ if snapshot.manifest.v2.is_none() => false,

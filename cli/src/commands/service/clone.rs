@@ -145,12 +145,10 @@ fn sources(spec: &mut ServiceSpec, reader: &Arc<SnapshotReader>) -> Result<Vec<S
     let service = &reader.manifest().service;
     let label =
         |file: BootFile| region_of(file).map(|_| format!("the {} of {service}", file.as_str()).into());
-    let (Some(vm), Some(disk)) = (&mut spec.service.vm, label(BootFile::Disk)) else {
-        return Err(Failure::new(
-            exit::USAGE,
-            format!("{service} has no disk from which a clone could boot"),
-        ));
-    };
+    let no_disk =
+        || Failure::new(exit::USAGE, format!("{service} has no disk from which a clone could boot"));
+    let vm = spec.service.vm.as_mut().ok_or_else(no_disk)?;
+    let disk = label(BootFile::Disk).ok_or_else(no_disk)?;
     vm.disk = Some(disk);
     vm.kernel = label(BootFile::Kernel);
     vm.initramfs = label(BootFile::Initramfs);
