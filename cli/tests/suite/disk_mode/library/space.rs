@@ -195,6 +195,27 @@ fn guest_leaves_a_full_disk_for_one_with_room() {
     });
 }
 
+fn leave_a_disk_that_admits_no_write(durability: &str) {
+    let mut library = Library::on_pcs(&[480; 3], durability);
+    library.write_mib(0..8);
+    library.wait_until_pcs_are_safe();
+    leave_free(&library.disks[0], 16);
+    let began = Instant::now();
+    library.counter.until("a successor", || library.counter.find_primary(1..3));
+    println!("the service has left after {:.2?}", began.elapsed());
+    assert!(began.elapsed() < 3 * SLOW, "{}", library.counter.logs());
+    library.counter.read("/peek");
+    library.compare(blocks(0..8), &(0..0));
+}
+
+/// Regression test: with 16 MiB free, no write was admitted and no snapshot failed, so clients waited for 30 s.
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_soon_leaves_a_disk_that_admits_no_write() {
+    in_namespaces(|| leave_a_disk_that_admits_no_write("sync"));
+    in_namespaces(|| leave_a_disk_that_admits_no_write("disk"));
+}
+
 /// The primary has room, but could commit nothing if both standbys ran out of it.
 #[test]
 #[ignore = "make test-library runs it"]

@@ -11,7 +11,7 @@ use procfs::{Current, Uptime};
 use sustain_base::error_chain;
 use sustain_failover::cpu::CpuHealth;
 use sustain_failover::disk_health::{DiskFault, DiskHealth};
-use sustain_failover::space::{Level, of_majority};
+use sustain_failover::space::{Level, Room, of_majority};
 use sustain_failover::{Machine, Role};
 use sustain_proto::wire::{Hardware, Readiness};
 use sustain_proto::{Held, NodeId, limits};
@@ -44,6 +44,9 @@ const RESERVE_SNAPSHOTS: u64 = 2;
 /// Shorter limits end with the next snapshot and its eviction.
 const SHORTAGE_SHOWN_MS: u64 = 10_000;
 const SHORTAGE_LEFT_MS: u64 = 30_000;
+
+/// How long no write at all is admitted before the disk counts as full. An eviction frees space sooner. A guess.
+const EXHAUSTION_LEFT_MS: u64 = 3_000;
 
 /// The primary's problems that every node shows.
 const SHARED: [ProblemKind; 10] = [
@@ -89,6 +92,10 @@ pub(crate) struct Host {
     pub(crate) is_out_of_space: bool,
     /// Since when the guest's writes have been limited for lack of space.
     short_since_ms: Option<u64>,
+    /// Since when none of them has been admitted.
+    exhausted_since_ms: Option<u64>,
+    /// That has caused the current handover, which itself lifts the limit.
+    is_leaving_exhausted: bool,
     /// No other evacuation starts before then.
     evacuated_until_ms: u64,
     /// A guest whose LAN link is down is not moved before then.
@@ -143,6 +150,8 @@ impl Host {
             largest_snapshot_bytes: 0,
             is_out_of_space: false,
             short_since_ms: None,
+            exhausted_since_ms: None,
+            is_leaving_exhausted: false,
             evacuated_until_ms: 0,
             lan_grace_ends_ms: 0,
         })
@@ -301,7 +310,7 @@ impl Host {
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.is_out_of_space || self.findings.borrow().disk_shortage.is_some()
+        self.is_out_of_space || self.is_leaving_exhausted || self.findings.borrow().disk_shortage.is_some()
     }
 
     pub(crate) fn level(&self) -> Option<Level> {
@@ -333,11 +342,10 @@ impl Host {
         let levels = reachable.map(|peer| cx.notes.get(peer)?.space).collect();
         let level = if machine.is_logging() { of_majority(levels, cx.peers.len()) } else { None };
         cx.log.disk.set_majority_level(level);
-        if machine.role() == Role::Server && cx.log.disk.room().is_short() {
-            self.short_since_ms.get_or_insert(now_ms);
-        } else {
-            self.short_since_ms = None;
-        }
+        let room = if machine.role() == Role::Server { cx.log.disk.room() } else { Room::default() };
+        self.short_since_ms = room.is_short().then_some(self.short_since_ms.unwrap_or(now_ms));
+        self.exhausted_since_ms =
+            (room == Room::Exhausted).then_some(self.exhausted_since_ms.unwrap_or(now_ms));
         let what = "the guest can hardly write, because there is too little space to save more";
         cx.track(ProblemKind::Space, self.is_short_for(now_ms, SHORTAGE_SHOWN_MS).then(|| what.to_owned()));
     }
@@ -452,12 +460,16 @@ impl Host {
     pub(crate) fn manage_reserve(&mut self, cx: &Context, machine: &Machine, is_handing_over: bool) -> bool {
         let now_ms = cx.now_ms();
         let is_serving = machine.role() == Role::Server && !is_handing_over && !machine.is_switching();
-        let is_full = self.is_disk_full() || self.is_short_for(now_ms, SHORTAGE_LEFT_MS);
+        self.is_leaving_exhausted &= is_handing_over;
+        let is_exhausted =
+            self.exhausted_since_ms.is_some_and(|since_ms| now_ms >= since_ms + EXHAUSTION_LEFT_MS);
+        let is_full = self.is_disk_full() || is_exhausted || self.is_short_for(now_ms, SHORTAGE_LEFT_MS);
         let evacuates = is_serving
             && is_full
             && now_ms >= self.evacuated_until_ms
             && self.has_roomy_successor(cx, machine);
         if evacuates {
+            self.is_leaving_exhausted = is_exhausted;
             self.evacuated_until_ms = now_ms + 2 * cx.timing.penalty_ms;
             if self.disqualification().is_none() {
                 let what = "no space left for a snapshot".to_owned();
