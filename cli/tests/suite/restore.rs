@@ -108,7 +108,11 @@ fn guest_gets_its_files_back_and_its_past_runs_beside_it() {
     run(&format!("pin {SERVICE}@latest --name kept")).unwrap();
     counter.shell("cd /data/mail; rm -r new large; echo later >added");
 
+    // Two restores were interrupted long ago. The second has the only copy of what it was replacing.
+    counter.shell("cd /data/mail; mkdir -p .sustain-restore-1 .sustain-restore-2/former");
+    counter.shell("touch -t 200001010000 /data/mail/.sustain-restore-*");
     run(&format!("restore {SERVICE}:/mail/new/2")).unwrap();
+    assert_eq!(counter.shell("cd /data/mail; ls -d .sustain-*"), ".sustain-restore-2\n");
     let described = counter.shell("cd /data/mail; stat -c '%n %u:%g %a' new new/*; cat new/2");
     assert_eq!(described, "new 7:8 750\nnew/2 7:8 640\nsecond\n");
     for (words, reason) in [

@@ -127,8 +127,12 @@ work=$place/.sustain-restore-$mark
 
 case $step in
 examine)
-    # A restore that a reboot has interrupted leaves such a directory.
-    find "$place/" -maxdepth 1 -type d -name '.sustain-restore-*' -mtime +7 -exec rm -rf {} +
+    # A restore that a reboot has interrupted leaves such a directory. No snapshot may have what is in `former`.
+    for left in "$place"/.sustain-restore-*; do
+        if [ -d "$left" ] && ! exists "$left/former"; then
+            find "$left" -maxdepth 0 -mtime +7 -exec rm -rf {} +
+        fi
+    done
     check_mounts
     if ! exists "$target"; then
         echo "absent $missing $root/"
