@@ -10,6 +10,7 @@ use std::net::{TcpListener, UdpSocket};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
+use crate::counter::empty_file_system;
 use crate::support::{Bench, PROGRAM, snapctl};
 
 const ROUTER: u8 = 2;
@@ -124,4 +125,23 @@ fn guest_reaches_its_host_and_lan_only_where_the_node_allows_it() {
     cluster.kill_with_vm(1);
     assert_reaches(&cluster, 0, &[&INTERNET]);
     assert_eq!(shell(&cluster, boot_id), booted);
+}
+
+/// A clone of a mail server would otherwise send its queue a second time.
+#[test]
+#[ignore = "needs root and boots a VM; make test-vm runs it"]
+fn guest_that_is_a_clone_reaches_nothing() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
+    build_network(&cluster);
+    (0..2).for_each(|node| cluster.allow(node, &["outbound"]));
+    (0..=ROUTER).for_each(|node| spawn(&mut cluster, &bench, node));
+    let disk = empty_file_system();
+    cluster.create_guest("mail", &["--outbound", "--disk", disk.path().to_str().unwrap()]);
+    let connect = format!("timeout 4 nc {} 9000 </dev/null; true", INTERNET[0]);
+    for (options, answer) in [(&["--outbound"][..], "0"), (&[], "")] {
+        cluster.try_at(0, &[&["service", "clone", "mail@latest", "web"], options].concat()).unwrap();
+        assert_eq!(shell(&cluster, &connect).trim(), answer);
+        cluster.try_at(0, &["service", "delete", "web", "--purge", "--yes"]).unwrap();
+    }
 }

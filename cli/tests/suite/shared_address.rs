@@ -13,6 +13,7 @@ use sustain_testkit::http;
 
 use crate::cluster::Cluster;
 use crate::command_failover::example;
+use crate::marks::{enable_http, http_of};
 use crate::support::{Bench, PROGRAM};
 
 const SHARED: &str = "10.77.0.100";
@@ -72,6 +73,7 @@ fn problems(cluster: &Cluster, node: u8) -> String {
 fn start(bench: &Bench) -> Cluster {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), NODES).unwrap();
     cluster.network_mut().add_host().unwrap();
+    enable_http(&cluster);
     for node in 0..NODES {
         cluster.allow(node.into(), &["command-driver"]);
         spawn(&mut cluster, node);
@@ -106,6 +108,8 @@ fn the_address_follows_failures_partitions_and_drains() {
     serve_helper(&cluster, 2);
     cluster.wait("its end", || (problems(&cluster, 2) == "[]").then_some(()));
     assert_eq!(cluster.status(0).unwrap()["shared_address"]["holder"], "node-2");
+    let metrics = || http::get(http_of(&cluster, 0), "/metrics", Duration::from_secs(10)).unwrap().body;
+    assert!(cluster.network().at(0, metrics).contains("\nsustain_address_held 1\n"));
 
     let began = Instant::now();
     cluster.network().set_link(1, false);
