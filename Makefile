@@ -72,7 +72,7 @@ SCENARIOS := lan sites uplink bridged witness
 SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS)) command
 SLICES.test-compose := projects moving shares application gitea disk faults stacks barrier uploads home-sync home-disk
 SLICES.test-connections := gateway lan dns page
-SLICES.test-package := install features household systemd arm64
+SLICES.test-package := install quick-start features household systemd arm64
 SLICES.soak-household := weeks trims
 SLICES.test-images := cloud_image iso
 SLICES.test-qemu-versions := failover 10 11
@@ -417,10 +417,17 @@ fuzz: ## Fuzz every parser (SECONDS_EACH=60, NAMES="pack manifest"; needs a C++ 
 test-package: $(call SLICE_TARGETS,test-package) ## Test the Debian packages
 
 .PHONY: test-package.install
-test-package.install: deb setup guest-cloud ## Check the package with lintian, and follow the README's quick start on three containers
+test-package.install: deb setup guest-cloud ## Check the package with lintian, and run a cloud image on three containers
 	dev/scripts/setup-packages lintian:lintian systemd-container:systemd-nspawn
 	lintian --fail-on error,warning $(TARGET_DIR)/deb/sustain_*.deb
-	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
+	packaging/tests/cloud-image $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
+
+.PHONY: test-package.quick-start
+test-package.quick-start: deb setup-compose appliance ## Follow the README's quick start on three containers
+	dev/scripts/setup-packages systemd-container:systemd-nspawn curl:curl socat:socat
+	$(WITH_SEAWEEDFS) packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(TARGET_DIR)/deb/sustain-appliance_*.deb \
+		$(TARGET_DIR)/compose-images/httpd-1.tar "$$SUSTAIN_WEED" $(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
 
 .PHONY: test-package.features

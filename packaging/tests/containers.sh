@@ -10,6 +10,18 @@ connect() {
     ip netns exec "$network" ssh "${ssh_options[@]}" -i "$root.key" "alice@192.0.2.$1" "${@:2}"
 }
 
+as_client() { ip netns exec "$network" "$@"; }
+
+# enter HOST COMMAND: types the command in a terminal, confirms if it asks, and sets `printed`.
+enter() {
+    say "host$1\$ $2"
+    printed=$(connect "$1" -tt "TERM=dumb timeout --foreground $patience $2" <<<y 2>&1) || fail "$2: $printed"
+    printed=${printed//$'\r'/}
+    echo "$printed" >>"$work/printed.log"
+}
+
+printed_token() { grep -oE '^[^ ]{60,}$' <<<"$printed"; }
+
 create_network() {
     ip netns add "$network"
     ip -n "$network" link add lan type bridge

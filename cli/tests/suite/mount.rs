@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use sustain_testkit::host::{Need, lacks};
 
-use crate::support::{Bench, noise, snapctl};
+use crate::support::{Bench, PROGRAM, noise, run_of, snapctl};
 
 /// A `snapctl mount` process, killed on drop.
 pub(crate) struct Mounted {
@@ -214,4 +214,34 @@ fn a_refused_second_mount_does_not_prevent_the_cleanup_of_the_first() {
     mounted.signal(Signal::KILL);
     mounted.end();
     wait_for(&point, "the watcher to unmount", |point| !is_mount_point(point));
+}
+
+#[test]
+fn the_readmes_commands_store_gather_and_mount_a_disk_image() {
+    if lacks(Need::Fuse) {
+        return;
+    }
+    let bench = Bench::new();
+    let mut image = noise(1, 1 << 20);
+    bench.write("monday.img", &image);
+    image[5_000] ^= 1;
+    bench.write("tuesday.img", &image);
+    let section = include_str!("../../../README.md").split_once("## The snapshot store").unwrap().1;
+    let block = section.split("```").nth(1).unwrap().strip_prefix("sh\n").unwrap();
+    let (commands, mount) = block.trim_end().rsplit_once('\n').unwrap();
+    let shell = |script: &str| {
+        let mut command = run_of("bash".as_ref());
+        command.args(["-ec", &script.replace("snapctl", PROGRAM)]).current_dir(bench.path(""));
+        command
+    };
+    let output = shell(commands).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(fs::read(bench.path("restored/disk")).unwrap() == image);
+
+    let process = shell(&format!("exec {mount}")).stderr(Stdio::piped()).spawn().unwrap();
+    let mounted = Mounted { process, point: bench.path("past"), event: Value::Null };
+    wait_for(&mounted.point, "the mount", is_mount_point);
+    assert!(fs::read(bench.path("past/pc/latest/disk")).unwrap() == image);
+    mounted.signal(Signal::INT);
+    assert_eq!(mounted.end().0, Some(0));
 }
