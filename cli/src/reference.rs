@@ -1,5 +1,6 @@
 //! Generates `docs/reference/cli.md` from the clap definition, and checks that the file is current.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -12,28 +13,36 @@ use crate::exit_codes::EXIT_CODES;
 const UPDATE: &str =
     "SUSTAIN_WRITE_FIXTURE=1 cargo test -p sustain-cli --bin snapctl cli_reference_is_current";
 
+/// A shorter row is repeated, because a reference to it would save nothing.
+const SHARED_ROW_BYTES_MIN: usize = 50;
+
+/// The first command that has each row.
+type FirstUses = BTreeMap<String, String>;
+
 fn render() -> String {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
-    let commands = descendants(&root);
     let mut page = format!(
         "# Command reference\n\n<!-- Generated from the help text. To update: {UPDATE} -->\n\n\
-         `snapctl COMMAND --help` prints the same text.\n\n| Command | Purpose |\n|---|---|\n"
+         `snapctl COMMAND --help` prints the same text. The commands are "
     );
-    for command in &commands {
-        let (name, purpose) = (name(command), cell(command.get_about()));
-        writeln!(page, "| [`{name}`](#{}) | {purpose} |", name.replace(' ', "-")).unwrap();
-    }
-    write!(
-        page,
-        "\n## Global options\n{}",
-        arguments(root.get_arguments().filter(|arg| arg.is_global_set()))
-    )
-    .unwrap();
+    let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+    let links: Vec<String> = visible.map(|command| link(name(command))).collect();
+    writeln!(page, "{}.", links.join(", ")).unwrap();
+    let global: String = root.get_arguments().filter(|arg| arg.is_global_set()).map(row).collect();
+    write!(page, "\n## Global options\n{}", table(&global)).unwrap();
     let codes = EXIT_CODES.strip_prefix("Exit codes:\n").unwrap();
     write!(page, "\n## Exit codes\n\n```text\n{codes}\n```\n").unwrap();
-    page.extend(commands.into_iter().map(section));
+    let mut first_uses = FirstUses::new();
+    for command in descendants(&root) {
+        page += &description(command);
+        page += &arguments(command, &mut first_uses);
+    }
     page
+}
+
+fn link(name: &str) -> String {
+    format!("[`{name}`](#{})", name.replace(' ', "-"))
 }
 
 /// All visible subcommands, depth first.
@@ -46,7 +55,7 @@ fn name(command: &Command) -> &str {
     command.get_bin_name().unwrap().strip_prefix("snapctl ").unwrap()
 }
 
-fn section(command: &Command) -> String {
+fn description(command: &Command) -> String {
     let usage = command.clone().render_usage().to_string();
     let mut text = format!("\n## {}\n\n`{}`\n", name(command), usage.strip_prefix("Usage: ").unwrap());
     let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
@@ -57,13 +66,38 @@ fn section(command: &Command) -> String {
         }
         .unwrap();
     }
-    text + &arguments(command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help"))
+    text
 }
 
-/// A table of the visible arguments, or nothing if there are none.
-fn arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let rows: String = arguments.filter(|arg| !arg.is_hide_set()).map(row).collect();
-    if rows.is_empty() { rows } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
+/// A table of a command's own arguments, and references to the earlier commands that describe the others.
+fn arguments(command: &Command, first_uses: &mut FirstUses) -> String {
+    let mut rows = String::new();
+    let mut shared: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for arg in command.get_arguments() {
+        if arg.is_hide_set() || arg.is_global_set() || arg.get_id() == "help" {
+            continue;
+        }
+        let row = row(arg);
+        match first_uses.get(&row) {
+            Some(first) if row.len() >= SHARED_ROW_BYTES_MIN => {
+                let label = arg.get_long().map_or_else(|| format!("`{arg}`"), |long| format!("`--{long}`"));
+                shared.entry(first.clone()).or_default().push(label);
+            }
+            _ => {
+                rows += &row;
+                first_uses.insert(row, name(command).to_owned());
+            }
+        }
+    }
+    let mut text = table(&rows);
+    for (first, labels) in shared {
+        writeln!(text, "\n{} describes {}.", link(&first), labels.join(", ")).unwrap();
+    }
+    text
+}
+
+fn table(rows: &str) -> String {
+    if rows.is_empty() { String::new() } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
 }
 
 fn row(arg: &Arg) -> String {
@@ -103,4 +137,11 @@ fn cli_reference_is_current() {
         current == page,
         "docs/reference/cli.md is out of date; run `{UPDATE}`\nfirst difference: {difference:#?}"
     );
+}
+
+#[test]
+fn the_short_help_of_service_create_fits_on_a_screen() {
+    let help = Cli::command().try_get_matches_from(["snapctl", "service", "create", "-h"]).unwrap_err();
+    let help = help.to_string();
+    assert!(help.lines().count() <= 30 && help.contains("--compose"), "{help}");
 }

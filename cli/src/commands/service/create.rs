@@ -5,8 +5,8 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::Args;
 use clap::builder::ArgPredicate;
+use clap::{Arg, Args};
 use serde::Serialize;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
 use sustain_node::admin::{MoveCall, Moving};
@@ -43,7 +43,18 @@ const INSTALL_DISK_BYTES: u64 = 16 << 30;
 const NOT_FOR_APPLICATIONS: [&str; 8] =
     ["disk", "kernel", "command_dir", "iso", "firmware", "ssh_keys", "cloud_init", "no_wait"];
 
-const SECRET_FILE_HELP: &str = "Only for `service add`; a created service always gets a key of its own";
+/// The options that `-h` lists.
+const COMMON_OPTIONS: [&str; 9] = [
+    "compose",
+    "import-volumes",
+    "disk",
+    "ssh-key",
+    "forward",
+    "memory",
+    "disk-size",
+    "outbound",
+    "durability",
+];
 
 /// How long the move to --first-server may take.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,9 +82,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// Example: snapctl service create web --disk debian.qcow2 --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
 #[derive(Debug, Args)]
-#[command(after_help = EXIT_CODES)]
+#[command(after_long_help = EXIT_CODES)]
+#[command(mut_args(hide_if_rare))]
 #[command(mut_arg("memory", |it| it.default_value_if("application", ArgPredicate::IsPresent, "1GiB")))]
-#[command(mut_arg("secret_file", |it| it.help(SECRET_FILE_HELP).long_help(None)))]
+#[command(mut_arg("secret_file", |it| it.hide(true)))]
 #[command(mut_arg("dry_run", |it| it.requires("application")))]
 #[command(mut_arg("reply_barrier", |it| it.requires("application")))]
 #[command(mut_group("ApplicationArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
@@ -131,6 +143,11 @@ pub(crate) struct CreateArgs {
 
 /// The time between two reports on the progress of the first copies.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(15);
+
+fn hide_if_rare(argument: Arg) -> Arg {
+    let is_rare = argument.get_long().is_some_and(|name| !COMMON_OPTIONS.contains(&name));
+    argument.hide_short_help(is_rare)
+}
 
 fn firmware(text: &str) -> Result<Firmware, String> {
     match text.to_ascii_lowercase().as_str() {
