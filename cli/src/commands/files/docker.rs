@@ -199,8 +199,35 @@ impl Docker {
         }
     }
 
-    /// Returns the guest's own path for what the user has named.
+    /// Returns the guest's own path for what the user has named. Fails if other mounts hold a part of that.
     pub(super) fn resolve(&self, place: &PlaceArgs, path: Option<&Path>) -> Result<PathBuf, Failure> {
+        let found = self.outermost(place, path)?;
+        let Some(path) = path else { return Ok(found) };
+        let below = self.mounts_below(place, path, &found);
+        if below.is_empty() {
+            return Ok(found);
+        }
+        let points = Vec::from_iter(below.into_keys().map(quoted)).join(", ");
+        Err(Failure::new(exit::USAGE, format!("{} has further mounts at {points}", quoted(path)))
+            .with_hint(format!("name each of them, and the rest as {} without --container", quoted(&found))))
+    }
+
+    /// The mounts inside a container's directory, for which the guest's path is `found`.
+    fn mounts_below(&self, place: &PlaceArgs, path: &Path, found: &Path) -> BTreeMap<&PathBuf, &PathBuf> {
+        let named = place.container.as_deref().and_then(|name| self.container(name).ok());
+        let mut below = BTreeMap::new();
+        for container in self.containers.iter().filter(|it| named.is_none_or(|named| named.id == it.id)) {
+            if place.volume.is_none() && container.outer(path).as_deref() == Some(found) {
+                below.extend(
+                    container.mounts.iter().filter(|(inner, _)| inner.starts_with(path) && *inner != path),
+                );
+            }
+        }
+        below
+    }
+
+    /// Returns the guest's own path for what the user has named, without the mounts inside that.
+    fn outermost(&self, place: &PlaceArgs, path: Option<&Path>) -> Result<PathBuf, Failure> {
         let path: Option<PathBuf> = path.map(|path| path.components().collect());
         if path.iter().flat_map(|path| path.components()).any(|part| part == Component::ParentDir) {
             return Err(Failure::new(exit::USAGE, "the path must not contain .."));
@@ -253,8 +280,14 @@ impl Docker {
         Ok(first.clone())
     }
 
-    /// The directories in which the user's files may be, if no path is given.
-    pub(super) fn tops(&self, place: &PlaceArgs) -> Result<Vec<PathBuf>, Failure> {
+    /// The directories in which the user's files may be.
+    pub(super) fn tops(&self, place: &PlaceArgs, path: Option<&Path>) -> Result<Vec<PathBuf>, Failure> {
+        if let Some(path) = path {
+            let found = self.outermost(place, Some(path))?;
+            let mut tops = Vec::from_iter(self.mounts_below(place, path, &found).into_values().cloned());
+            tops.push(found);
+            return Ok(tops);
+        }
         if place.volume.is_some() {
             return Ok(vec![self.resolve(place, None)?]);
         }
@@ -319,6 +352,7 @@ mod tests {
         for (container, volume, path, expected) in [
             ("blog/web", "", "/data/a/", "V/blog_data/_data/a"),
             ("blog/web", "", "/data/theme/a", "/data/files/project/theme/a"),
+            ("blog/web", "", "/data/", "/data/ has further mounts at /data/theme"),
             ("blog/web", "", "/data/themes", "V/blog_data/_data/themes"),
             ("wiki/web", "", "/data", "V/wiki_data/_data/pages"),
             ("", "wiki/data", "", "V/wiki_data/_data"),
@@ -338,6 +372,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_search_includes_the_mounts_inside_its_directory() {
+        let place = PlaceArgs { container: Some("blog/web".to_owned()), volume: None };
+        let tops = docker().tops(&place, Some(Path::new("/data"))).unwrap();
+        assert_eq!(tops, ["/data/files/project/theme".into(), volume_path("blog_data")]);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
@@ -347,7 +388,7 @@ mod tests {
             let path = PathBuf::from(format!("{}{rest}", volume_path(&volume).display()));
             if let Some((name, inner)) = docker.inner(&path) {
                 let place = PlaceArgs { container: Some(name.to_owned()), volume: None };
-                prop_assert_eq!(docker.resolve(&place, Some(&inner)).unwrap(), path);
+                prop_assert_eq!(docker.outermost(&place, Some(&inner)).unwrap(), path);
             }
         }
     }

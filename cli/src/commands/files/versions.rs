@@ -150,10 +150,7 @@ impl VersionsArgs {
         docker: &Docker,
         output: &Output,
     ) -> Result<u8, Failure> {
-        let tops = match &self.location.path {
-            Some(path) => vec![docker.resolve(&self.place, Some(path))?],
-            None => docker.tops(&self.place)?,
-        };
+        let tops = docker.tops(&self.place, self.location.path.as_deref())?;
         let text = text.to_lowercase();
         let mut all: BTreeMap<PathBuf, Found> = BTreeMap::new();
         let mut is_newest = true;
