@@ -81,6 +81,21 @@ pub(crate) fn install(data: &Path, mounts: &str) -> io::Result<Vec<PathBuf>> {
     Ok(kept)
 }
 
+/// Records the files of a `copy` that is about to become `target`, where they replace installed ones. Later uploads
+/// then replace them in turn.
+pub(crate) fn inherit(data: &Path, copy: &Path, target: &Path) -> io::Result<()> {
+    let mut ledger = Ledger::read(data.join("ledger"))?;
+    for entry in list(copy, &[])?.iter().filter(|entry| !entry.metadata.is_dir()) {
+        let path = entry.target(copy, target);
+        if let Ok(present) = fs::symlink_metadata(&path)
+            && ledger.lines.remove(&Ledger::line(&path, &present))
+        {
+            ledger.lines.insert(Ledger::line(&path, &entry.metadata));
+        }
+    }
+    ledger.write()
+}
+
 /// Removes the `old` files, and links those of `source` into `root`. An interrupted call can be repeated.
 fn replace(ledger: &mut Ledger, old: &[Entry], source: &Path, root: &Path) -> io::Result<()> {
     for entry in old {
@@ -250,6 +265,25 @@ mod tests {
         assert_eq!(data.read("site/old\n"), None);
         assert_eq!(data.read("site/a").unwrap(), "2");
         assert_eq!(data.read("etc/file").unwrap(), "2");
+    }
+
+    #[test]
+    fn a_restored_file_follows_the_next_upload_if_it_has_replaced_an_uploaded_one() {
+        let data = Data(tempfile::tempdir().unwrap());
+        data.write("staged/1/settings", "new");
+        data.install("1 . @/site");
+        data.write("copy/settings", "restored");
+        data.write("copy/photo", "restored");
+        let [copy, site] = ["copy", "site"].map(|name| data.0.path().join(name));
+        inherit(data.0.path(), &copy, &site).unwrap();
+        fs::remove_dir_all(&site).unwrap();
+        fs::rename(copy, site).unwrap();
+        data.write("staged/2/settings", "corrected");
+        assert_eq!(data.install("2 . @/site"), 0);
+        assert_eq!(
+            ["site/settings", "site/photo"].map(|it| data.read(it).unwrap()),
+            ["corrected", "restored"]
+        );
     }
 
     #[test]

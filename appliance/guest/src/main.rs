@@ -14,8 +14,8 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-const USAGE: &str = "usage: helper monitor | report DEVICE | install MOUNTS | barrier FLAG \
-    | repair-logs DIR | terminal PROGRAM...";
+const USAGE: &str = "usage: helper monitor | report DEVICE | install MOUNTS | inherit COPY TARGET \
+    | barrier FLAG | repair-logs DIR | terminal PROGRAM...";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -23,6 +23,9 @@ fn main() -> ExitCode {
         [command] if command == "monitor" => monitor::run(),
         [command, device] if command == "report" => monitor::report(device),
         [command, mounts] if command == "install" => install(mounts),
+        [command, copy, target] if command == "inherit" => {
+            files::inherit(Path::new("/data"), Path::new(copy), Path::new(target))
+        }
         [command, flag] if command == "barrier" => barrier::serve(Path::new(flag)),
         [command, containers] if command == "repair-logs" => logs::repair(Path::new(containers)),
         [command, program @ ..] if command == "terminal" => {

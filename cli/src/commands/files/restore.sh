@@ -95,6 +95,8 @@ replace() {
     # shellcheck disable=SC2086 # Each name is one word.
     [ -z "$stopped" ] || docker stop $stopped >/dev/null
     check_mounts
+    # If this fails, as in an appliance of release 0.4, updates take the files for the application's and keep them.
+    case $target in /data/files/*) /usr/lib/sustain/helper inherit "$work/copy" "$target" 2>/dev/null || : ;; esac
     if ! exchange "$work/copy" "$target"; then
         mv -T "$target" "$work/former"
         mv -T "$work/copy" "$target" || { mv -T "$work/former" "$target" && exit 1; }
