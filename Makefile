@@ -336,7 +336,7 @@ setup-compose: setup appliance-disk
 .PHONY: test-compose
 test-compose: setup-compose ## Read projects, take an application through kills, updates and sick containers, and move a Gitea (IDLE_SECONDS=600)
 	$(if $(filter projects,$(SLICES)),$(SLOW) --test suite \
-		-E 'test(/^compose::(guest_application_starts|projects::)|_through_a_long_update$$/)')
+		-E 'test(/^compose::(guest_application_starts|projects::|safeguards::)|_through_a_long_update$$/)')
 	$(if $(filter moving,$(SLICES)),$(SLOW) --test suite -E 'test(/^compose::moving::/)')
 	$(if $(filter shares,$(SLICES)), \
 		dev/scripts/setup-packages samba:/usr/sbin/smbd nfs-ganesha:ganesha.nfsd rpcbind:rpcbind \

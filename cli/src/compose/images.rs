@@ -54,7 +54,7 @@ pub(crate) struct Image {
 
 /// The parts of an image's name.
 pub(super) struct Reference<'a> {
-    name: &'a str,
+    pub(super) name: &'a str,
     pub(super) tag: &'a str,
     pub(super) digest: Option<&'a str>,
 }

@@ -13,6 +13,7 @@
 //! | `originals` | the project's own files, which the guest keeps |
 //! | `room`, `hosts` | check that the guest and the nodes can take the application |
 //! | `plan`, `changes` | say what will happen, and how that differs from the present version |
+//! | `losses` | finds the data that an update would take away |
 //! | `renewal` | looks for newer images |
 //! | `revision` | one version of the application, with everything that it needs |
 //! | `stage` | sends a revision to the guest |
@@ -28,6 +29,7 @@ pub(crate) mod images;
 mod layout;
 pub(crate) mod lines;
 mod local_docker;
+pub(crate) mod losses;
 pub(crate) mod neighbours;
 pub(crate) mod originals;
 mod passwords;

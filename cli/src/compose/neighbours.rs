@@ -114,7 +114,8 @@ pub(crate) fn removals(project: &Resident, neighbours: &[Resident], is_purged: b
     let mut lines = vec![format!("{kind} {}", project.record.name)];
     lines.extend(unshared("networks").iter().map(|name| format!("network {name}")));
     if is_purged {
-        lines.extend(unshared("volumes").iter().map(|name| format!("volume {name}")));
+        let volumes = unshared("volumes").into_iter().chain(project.record.left_volumes.clone());
+        lines.extend(volumes.map(|name| format!("volume {name}")));
         let used = Vec::from_iter(neighbours.iter().flat_map(|it| it.record.mounts.keys()));
         for place in project.record.mounts.keys() {
             if !used.iter().any(|other| place.starts_with(other) || other.starts_with(place)) {

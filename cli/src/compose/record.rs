@@ -39,6 +39,9 @@ pub(crate) struct Record {
     /// The anonymous volumes that were given names in order to be imported, each as a service and a path.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) anonymous: BTreeSet<(String, String)>,
+    /// The anonymous volumes that the project has left behind, if it was removed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) left_volumes: BTreeSet<String>,
     /// Whether the times in the guest's ledger have fractions of a second.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_exact_times: bool,

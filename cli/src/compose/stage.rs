@@ -37,7 +37,7 @@ const PRIMARY_WAIT: Duration = Duration::from_secs(600);
 const PRIMARY_POLL: Duration = Duration::from_secs(1);
 
 /// The time allowed for a step that moves no data.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The most that is kept of a step's output, and of the end of its messages.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;

@@ -63,6 +63,8 @@ pub(crate) struct Survey {
     pub(crate) bytes: u64,
     /// The number of inodes.
     pub(crate) files: u64,
+    /// Whether there is anything but directories.
+    pub(crate) has_files: bool,
     /// The sum of the files' change times, which any write alters.
     pub(super) stamp: i128,
     /// A process that has one of the files open for writing, or a daemon whose working directory is among them.
@@ -98,6 +100,7 @@ impl Survey {
 
     fn add(&mut self, Entry { path, metadata, .. }: &Entry, buffer: &mut [u8]) -> io::Result<()> {
         self.files += 1;
+        self.has_files |= !metadata.is_dir();
         self.stamp += i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec());
         let mut bytes = metadata.len();
         if metadata.is_file() {

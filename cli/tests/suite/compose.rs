@@ -11,6 +11,7 @@ mod household;
 mod large_disk;
 mod moving;
 mod projects;
+mod safeguards;
 mod shares;
 mod stacks;
 mod upload_rate;

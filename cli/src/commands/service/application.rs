@@ -254,9 +254,11 @@ impl ApplicationArgs {
         current: &'a Current,
     ) -> Result<&'a Resident, Failure> {
         let mut candidates = Vec::from_iter(&current.projects);
+        let has_had_several =
+            candidates.iter().copied().chain(&current.former).any(|it| it.record.place.is_some());
         if self.image.is_some() && candidates.len() > 1 {
             candidates.retain(|project| project.record.single.is_some());
-        } else if self.image.is_none() && candidates.iter().any(|project| project.record.place.is_some()) {
+        } else if self.image.is_none() && has_had_several {
             let name = project::docker_name(host, appliance, &self.compose, &self.env_files)?;
             candidates.retain(|project| project.record.name == name || project.record.docker_name == name);
         }

@@ -3,6 +3,7 @@
 use sustain_node::config::ServiceSpec;
 use sustain_node::operations::Failure;
 use sustain_node::{exit, routes};
+use sustain_proto::human::escaped;
 
 use super::application::Placement;
 use super::update::{UpdateArgs, change_of_forwards};
@@ -13,7 +14,7 @@ use crate::compose::renewal::Renewal;
 use crate::compose::resident::{Current, Resident};
 use crate::compose::revision::Revision;
 use crate::compose::stage::{Installed, Stager};
-use crate::compose::{self, files, neighbours};
+use crate::compose::{self, files, losses, neighbours};
 
 pub(super) struct Next {
     pub(super) revision: Revision,
@@ -108,6 +109,10 @@ impl Next {
         };
         let mut projects =
             args.application.read(stager, &appliance, &current, placement, Network::of(&spec))?;
+        let mut doubts = Vec::new();
+        if let (Placement::Replacing(earlier), None, [new]) = (placement, &args.project, &projects[..]) {
+            doubts.extend(losses::of_replacement(&earlier.record, &new.record));
+        }
         let mut records = Vec::from_iter(current.projects.iter().map(|project| &project.record));
         for project in &projects {
             match records.iter_mut().find(|record| record.name == project.record.name) {
@@ -127,9 +132,17 @@ impl Next {
             project.record.has_exact_times &= installed.features.has_exact_files();
             features.check(project)?;
             files::pack(host, project, installed.features.format_for(project), &mut room)?;
+            doubts.extend(losses::of_mounts(stager, project)?);
         }
         adapt_forwards(&mut spec, &self.old_ports, &self.new_ports);
         args.application.present(stager, &mut projects, &current, &spec, self.check_forwards(stager))?;
+        for doubt in &doubts {
+            if args.application.dry_run {
+                host.output.message(&format!("warning: {}", escaped(doubt)));
+            } else {
+                args.confirm.ask(&escaped(doubt), &host.output)?;
+            }
+        }
         if !args.application.dry_run {
             self.revision = Revision::after(&current);
             self.changes = args.application.resolve(host, &projects, &current, &mut self.revision)?;
@@ -141,9 +154,9 @@ impl Next {
         let current = stager.current()?;
         let others = current.beside(name);
         let former = current.former.iter().find(|former| args.purge && former.record.name == name);
-        let project = former.map_or_else(|| current.project(name), Ok)?;
+        let mut project = former.map_or_else(|| current.project(name), Ok)?.clone();
         let keepers = current.former.iter().filter(|former| former.record.name != name).chain(&others);
-        let removals = neighbours::removals(project, &Vec::from_iter(keepers.cloned()), args.purge);
+        let removals = neighbours::removals(&project, &Vec::from_iter(keepers.cloned()), args.purge);
         if others.is_empty() {
             return Err(Failure::new(exit::USAGE, format!("{name} is the only project of {}", args.name))
                 .with_hint(format!("`snapctl service delete {}` deletes the service", args.name)));
@@ -154,6 +167,12 @@ impl Next {
         self.changes.extend(deleted.iter().map(|line| format!("deleted: {line}")));
         if !args.purge {
             self.changes.push("its named volumes and its files stay, and --add finds them again".to_owned());
+            for (volume, path) in losses::anonymous_volumes(stager, name)? {
+                self.changes.push(format!(
+                    "its data in {path} stays as the volume {volume}, which --add does not find"
+                ));
+                project.record.left_volumes.insert(volume);
+            }
         } else if !args.application.dry_run {
             let consequence =
                 format!("the data of the project {name} will be deleted ({})", deleted.join(", "));
@@ -161,7 +180,7 @@ impl Next {
         }
         self.new_ports = Record::of_guest(others.iter().map(|project| &project.record)).ports;
         self.revision = Revision::after(&current);
-        self.revision.remove(project, &removals, args.purge);
+        self.revision.remove(&project, &removals, args.purge);
         Ok(())
     }
 
