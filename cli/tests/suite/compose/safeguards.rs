@@ -17,7 +17,8 @@ fn create(bed: &Bed) {
         echo "services: {web: {image: 'localhost/httpd:1', init: true, ports: ['8080:80'],
             volumes: ['pages:/data', '$PWD/music:/data/music', './motd:/data/motd', /cache]}}
 volumes: {pages: {}}" >site/compose.yaml
-        echo "services: {web: {image: 'localhost/page:1', init: true}}" >wiki/compose.yaml"#,
+        echo "services: {web: {image: 'localhost/page:1', init: true, volumes: ['$PWD/music:/music']}}" \
+            >wiki/compose.yaml"#,
     );
     let hardware = format!("--durability disk --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
     Running::start(bed, 0, &format!("service create app --compose site {HTTPD} {hardware}")).finish(bed, 0);
