@@ -8,10 +8,15 @@ use crate::support::{Bench, run_of};
 /// Every command, argument and flag in the help, and whether the flag takes a value.
 pub(super) fn commands(program: &Path) -> Surface {
     let mut surface = Surface::default();
+    // This option is hidden, because the command refuses it with an explanation.
+    let hidden = ["service", "create", "--secret-file", "FILE", "--help"];
+    if run_of(program).args(hidden).output().unwrap().status.success() {
+        surface.add("snapctl service create --secret-file <value>".to_owned());
+    }
     // `disk-server` is hidden.
     let mut pending = vec![vec![], vec!["disk-server".to_owned()]];
     while let Some(words) = pending.pop() {
-        let output = run_of(program).args(&words).arg("-h").output().unwrap();
+        let output = run_of(program).args(&words).arg("--help").output().unwrap();
         assert!(output.status.success(), "{words:?}: {output:?}");
         let command = ["snapctl", &words.join(" ")].join(" ").trim().to_owned();
         let (mut section, mut position) = ("", 0);
