@@ -20,7 +20,7 @@ pub(super) fn commands(program: &Path) -> Surface {
         assert!(output.status.success(), "{words:?}: {output:?}");
         let command = ["snapctl", &words.join(" ")].join(" ").trim().to_owned();
         let (mut section, mut position) = ("", 0);
-        for line in std::str::from_utf8(&output.stdout).unwrap().lines() {
+        for line in std::str::from_utf8(&output.stdout).unwrap().lines().filter(|line| !line.is_empty()) {
             let indent = line.len() - line.trim_start().len();
             // The description follows two spaces, or is on lines that are indented further.
             let item = line.trim_start().split("  ").next().unwrap_or("");
