@@ -138,10 +138,10 @@ fn guest_that_is_a_clone_reaches_nothing() {
     (0..=ROUTER).for_each(|node| spawn(&mut cluster, &bench, node));
     let disk = empty_file_system();
     cluster.create_guest("mail", &["--outbound", "--disk", disk.path().to_str().unwrap()]);
-    cluster.wait("the guest's agent", || cluster.try_at(0, &["pin", "mail@latest", "--name", "kept"]).ok());
+    cluster.wait("the guest's agent", || cluster.try_at(0, &["pin", "mail@latest"]).ok());
     let connect = format!("timeout 4 nc {} 9000 </dev/null; true", INTERNET[0]);
     for (options, answer) in [(&["--outbound"][..], "0"), (&[], "")] {
-        cluster.try_at(0, &[&["service", "clone", "kept", "web"], options].concat()).unwrap();
+        cluster.try_at(0, &[&["service", "clone", "mail@latest", "web"], options].concat()).unwrap();
         assert_eq!(shell(&cluster, &connect).trim(), answer);
         cluster.try_at(0, &["service", "delete", "web", "--purge", "--yes"]).unwrap();
     }
