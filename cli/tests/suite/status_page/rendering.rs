@@ -33,7 +33,7 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
         tab.expect(".chart:last-child", &["Pause", "highest"]);
         tab.expect(".branches", &["node-1 Snapshots 1 to", "Current"]);
     }
-    standby.expect(".nodes", &["Primary node-2", "node-3 This node Standby"]);
+    standby.expect(".nodes", &["Primary node-2", "node-3 This node", "free Standby node-4"]);
     standby.expect(".facts", &["None seen since", "8080 to 80/tcp", "See the page of node-1"]);
     primary.expect(".facts", &["of snapshots", "This node has no archive", "of history"]);
     primary.expect(".facts a", &[":8080"]);
