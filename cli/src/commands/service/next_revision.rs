@@ -110,7 +110,10 @@ impl Next {
         let mut projects =
             args.application.read(stager, &appliance, &current, placement, Network::of(&spec))?;
         let mut doubts = Vec::new();
-        if let (Placement::Replacing(earlier), None, [new]) = (placement, &args.project, &projects[..]) {
+        if args.project.is_none()
+            && let Placement::Replacing(earlier) = placement
+            && let [new] = &projects[..]
+        {
             doubts.extend(losses::of_replacement(&earlier.record, &new.record));
         }
         let mut records = Vec::from_iter(current.projects.iter().map(|project| &project.record));
