@@ -1,4 +1,4 @@
-//! Fault injection, judged by what clients see. `docs/design/fault-testing.md` describes the faults and the rules.
+//! Fault injection, judged by what clients see. `dev/testkit/fault-testing.md` describes the faults and the rules.
 
 #![expect(clippy::print_stdout, reason = "the timeline and the summary are the checker's output")]
 

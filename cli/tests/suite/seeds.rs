@@ -1,4 +1,4 @@
-//! Whole nodes over a fake VM, under the faults and commands that a seed chooses. `docs/design/fault-testing.md`
+//! Whole nodes over a fake VM, under the faults and commands that a seed chooses. `dev/testkit/fault-testing.md`
 //! describes the rounds and the rules.
 
 #![expect(clippy::print_stdout, reason = "the result of each seed and the summary are the test's output")]

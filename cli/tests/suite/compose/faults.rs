@@ -1,5 +1,5 @@
 //! The checker for faults of the application itself. None may cost a write or cause a failover or a reboot, and no node
-//! may call a broken application safe. `docs/design/fault-testing.md` describes the faults and the summary.
+//! may call a broken application safe. `dev/testkit/fault-testing.md` describes the faults and the summary.
 
 use std::collections::BTreeMap;
 use std::fs;

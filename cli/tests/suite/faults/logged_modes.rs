@@ -69,7 +69,7 @@ fn faults_of(scenario: &str) -> Vec<Fault> {
     all_faults().filter(belongs).chain(borrowed.iter().map(borrow)).collect()
 }
 
-/// The last line of output. `docs/design/fault-testing.md` defines the fields.
+/// The last line of output. `dev/testkit/fault-testing.md` defines the fields.
 #[derive(Default, Serialize)]
 struct Summary {
     faults: usize,

@@ -15,7 +15,7 @@ use super::testbed::{Testbed, ensure, name, names, retry};
 use super::verdict::{Case, Violation};
 use super::workload::Workload;
 
-/// The last line of output. `docs/design/fault-testing.md` defines the fields.
+/// The last line of output. `dev/testkit/fault-testing.md` defines the fields.
 #[derive(Default, Serialize)]
 pub(super) struct Summary {
     faults: usize,

@@ -30,7 +30,7 @@ struct Figures {
     relay_share_used_percent: Option<u64>,
 }
 
-/// The last line of output. `docs/design/fault-testing.md` defines the fields.
+/// The last line of output. `dev/testkit/fault-testing.md` defines the fields.
 #[derive(Default, Serialize)]
 struct Report {
     #[serde(flatten)]

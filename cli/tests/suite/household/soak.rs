@@ -1,4 +1,4 @@
-//! Five weeks of a household in accelerated time. docs/design/fault-testing.md has the schedule and the rules.
+//! Five weeks of a household in accelerated time. dev/testkit/fault-testing.md has the schedule and the rules.
 
 #![expect(clippy::print_stdout, reason = "the timeline and the summary are the test's output")]
 

@@ -1,4 +1,4 @@
-//! A seeded simulator of entry nodes, a router, its image and a guest. See `docs/design/simulation.md`.
+//! A seeded simulator of entry nodes, a router, its image and a guest. See `dev/testkit/simulation.md`.
 
 mod client;
 mod faults;

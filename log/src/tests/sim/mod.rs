@@ -1,4 +1,4 @@
-//! A seeded simulator of the protocol, with real log files on simulated disks. See `docs/design/simulation.md`.
+//! A seeded simulator of the protocol, with real log files on simulated disks. See `dev/testkit/simulation.md`.
 
 mod faults;
 mod history;

@@ -15,7 +15,7 @@ const UNGATED_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long the emulated guest may take to shut down and boot.
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The bounds on a client's gap. `docs/design/fault-testing.md` gives their reasons.
+/// The bounds on a client's gap. `dev/testkit/fault-testing.md` gives their reasons.
 pub(super) const UNNOTICED: Duration = Duration::from_secs(2);
 pub(super) const HANDOVER: Duration = Duration::from_secs(5);
 pub(super) const FAILOVER: Duration = Duration::from_secs(15);
