@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use sustain_inspect::{CopyOptions, FileError, FileInfo, FileSystem, InodeKind, copy};
 use sustain_node::exit;
 use sustain_node::operations::Failure;
@@ -17,7 +16,8 @@ use sustain_store::NoProgress;
 
 use super::opened::exit_code;
 use super::report::{self, Origin};
-use super::source::{SMALL_FILE_BYTES_MAX, SourceArgs, read_file};
+use super::revision::{self, in_partition, read_json};
+use super::source::{SourceArgs, read_file};
 use crate::compose::files::DATA_LIST;
 use crate::compose::originals::{self, Originals, is_inside};
 use crate::compose::record::Record;
@@ -76,11 +76,6 @@ struct Checkout<'a> {
     ledger: BTreeSet<(u64, i64, &'a [u8])>,
 }
 
-/// The path in the data partition for one in the guest.
-fn in_partition(path: &Path) -> PathBuf {
-    Path::new("/").join(path.strip_prefix("/data").unwrap_or(path))
-}
-
 /// Reads a line of the ledger, which `appliance/guest/src/files.rs` writes.
 fn ledger_entry(line: &str) -> Option<(u64, i64, &[u8])> {
     let mut fields = line.splitn(4, ' ');
@@ -107,26 +102,13 @@ fn write_new(path: &Path, contents: &[u8]) -> Result<(), Failure> {
 }
 
 impl Checkout<'_> {
-    fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
-        let bytes = read_file(self.files, Path::new(path), SMALL_FILE_BYTES_MAX)?;
-        let parsed = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose();
-        parsed.map_err(|error| Failure::new(exit::CORRUPT, format!("cannot read /data{path}: {error}")))
-    }
-
     /// Returns the record and the files of each project.
     fn projects(&self) -> Result<Vec<(Record, Option<Originals>)>, Failure> {
         let service = &self.origin.service;
         let absent = || {
             Failure::new(exit::NOT_FOUND, format!("this snapshot of {service} has no Compose application"))
         };
-        // The link names its target as the guest sees it.
-        let top = self
-            .files
-            .list(Path::new("/"))
-            .map_err(|error| report::failure(Path::new("/data"), &error, self.origin))?;
-        let link = top.files.into_iter().find(|file| file.name == "current").and_then(|file| file.target);
-        let revision = in_partition(Path::new(&link.ok_or_else(absent)?)).display().to_string();
-        let whole: Record = self.read(&format!("{revision}/record.json"))?.ok_or_else(absent)?;
+        let (revision, whole) = revision::current(self.files)?.ok_or_else(absent)?;
         let mut directories =
             Vec::from_iter(whole.projects.iter().map(|name| format!("{revision}/projects/{name}")));
         if directories.is_empty() {
@@ -134,11 +116,10 @@ impl Checkout<'_> {
         }
         let mut projects = Vec::new();
         for directory in directories {
-            let record = self
-                .read::<Record>(&format!("{directory}/record.json"))?
+            let record = read_json::<Record>(self.files, &format!("{directory}/record.json"))?
                 .filter(|it| is_plain_name(&it.name));
-            projects
-                .push((record.ok_or_else(absent)?, self.read(&format!("{directory}/{}", originals::FILE))?));
+            let originals = read_json(self.files, &format!("{directory}/{}", originals::FILE))?;
+            projects.push((record.ok_or_else(absent)?, originals));
         }
         Ok(projects)
     }
@@ -288,7 +269,7 @@ pub(crate) fn run(args: &CheckoutArgs, selection: &Selection, output: &Output) -
     if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) || directory.is_file() {
         return Err(Failure::new(exit::USAGE, format!("{} is not an empty directory", quoted(directory))));
     }
-    SourceArgs::of_partition(&args.snapshot, "data")?.read(selection, output, |files, origin| {
+    SourceArgs::of_partition(&args.snapshot, revision::PARTITION)?.read(selection, output, |files, origin| {
         let ledger = read_file(files, Path::new("/ledger"), LEDGER_BYTES_MAX)?.unwrap_or_default();
         let ledger = String::from_utf8_lossy(&ledger);
         let checkout =

@@ -8,6 +8,7 @@ pub(crate) mod ls;
 pub(super) mod opened;
 mod report;
 pub(crate) mod restore;
+pub(super) mod revision;
 mod source;
 pub(super) mod space;
 mod upload;

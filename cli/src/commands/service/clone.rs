@@ -22,6 +22,7 @@ use super::forward::{self, ForwardArg};
 use crate::client::Client;
 use crate::commands::archive::source::{ArchiveSource, Located};
 use crate::commands::files::opened::Opened;
+use crate::commands::files::revision::has_shares;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::target::Selection;
@@ -195,6 +196,13 @@ pub(super) fn run(args: &CloneArgs, selection: &Selection, output: &Output) -> R
     let call = ExportCall::new(service, snapshot, Vec::new());
     let Opened { reader, is_current } = Opened::at(&target, &call, selection, output)?;
     let reader = Arc::new(reader);
+    if args.outbound && spec.options.compose && has_shares(&reader)? {
+        let what =
+            format!("with --outbound, the clone would change the files on the shares of {}", call.service);
+        return Err(
+            Failure::new(exit::USAGE, what).with_hint("without that option, it reaches no file server")
+        );
+    }
     let sources = sources(&mut spec, &reader)?;
     client.post(routes::CHECK_SERVICE, &spec)?;
     check_room(&client, &reader)?;

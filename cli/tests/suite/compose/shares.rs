@@ -148,6 +148,10 @@ fn guest_keeps_its_shares_through_failovers_and_an_absent_server() {
     assert_has(&printed, "neither replicated nor rolled back");
     expect_writes(&bed, "created");
     bed.run("exec app --container site -- sh -c 'echo served >/data/index.html; sync'");
+    assert_has(
+        &Running::start(&bed, bed.standby(), "service clone app copy --outbound").finish(&bed, 2),
+        "shares of app",
+    );
     boot_without_the_server(&mut bed, &mut nas);
 
     nas.write_project(&bed, 2, &format!("{PASSWORD}-wrong"));
