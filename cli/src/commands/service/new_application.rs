@@ -195,9 +195,16 @@ impl NewApplication {
         let service = &self.stager.guest.service;
         // Without this record, that update only keeps the forward of a port that it no longer publishes.
         let _ = self.stager.finish(&self.revision);
+        let update = format!("snapctl service update {service}");
+        let steps = if self.projects.len() > 1 {
+            format!(
+                "`{update} --compose DIR` installs each corrected project, and `{update}` starts the others"
+            )
+        } else {
+            format!("fix the cause, and `{update}` with the project's options finishes it")
+        };
         let mut hint = format!(
-            "the service keeps its data: fix the cause, and `snapctl service update {service}` with the project's \
-             options finishes it; `snapctl service delete {service} --purge` removes it"
+            "the service keeps its data: {steps}; `snapctl service delete {service} --purge` removes it"
         );
         if self.probe.is_some() {
             hint += "; `snapctl service set` adds the probe afterwards";

@@ -216,3 +216,36 @@ fn guest_is_shared_by_projects_that_any_node_can_change() {
     add_and_remove(&bed);
     leave_for_plain_docker(&bed);
 }
+
+#[test]
+#[ignore = "needs the appliance, its test images and root; make test-compose SLICE=stacks runs it"]
+fn guest_serves_each_project_on_its_own_network_and_misses_one_that_never_started() {
+    let bed = Bed::new();
+    let write = |name: &str, port: u16, network: Value| {
+        let web = json!({ "image": "localhost/httpd:1", "init": true, "ports": [format!("{port}:80")] });
+        let project = json!({ "services": { "web": web }, "networks": { "default": network } });
+        fs::create_dir_all(bed.path(&format!("stacks/{name}"))).unwrap();
+        fs::write(bed.path(&format!("stacks/{name}/compose.yaml")), project.to_string()).unwrap();
+    };
+    write("one", SITE, json!({}));
+    write("two", SITE + 1, json!({}));
+    // Docker's own bridge has this subnet.
+    write("wrong", SITE + 2, json!({ "ipam": { "config": [{ "subnet": "172.29.224.0/24" }] } }));
+    let options = format!("--stacks stacks {HTTPD} --durability disk --cpu qemu64 --disk-size 3G");
+    let words = format!("service create app {options} --memory {MEMORY_MIB}M");
+    assert_has(&Running::start(&bed, 0, &words).finish(&bed, 1), "service update app --compose DIR");
+    let status = bed.until("both containers", || {
+        Some(bed.run("status")).filter(|status| status.contains("one/web (running)"))
+    });
+    assert_has(&refusal(&bed, "exec app -c one -- true"), "it has one/web two/web wrong/web");
+    for (name, port) in [("one", SITE), ("two", SITE + 1)] {
+        bed.run(&format!("exec app -c {name}/web -- sh -c 'echo {name} >/data/name'"));
+        assert_eq!(get(&bed, port, "/name").trim(), name, "{status}");
+    }
+    bed.until("the report", || bed.run("status").contains("wrong/web (missing)").then_some(()));
+    assert_has(&refusal(&bed, "status --check"), "wrong/web");
+
+    write("wrong", SITE + 2, json!({}));
+    update(&bed, &format!("--compose stacks/wrong {HTTPD}"), 0);
+    bed.until("safety", || bed.run("status").contains("app is safe").then_some(()));
+}

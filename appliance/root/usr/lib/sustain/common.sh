@@ -110,7 +110,7 @@ qualify() {
         $1 == ENVIRON["NAME"] || parts[2] == ENVIRON["NAME"] { printf "%s%s", count++ ? ", " : "", $1 }' \
         "$1/containers")
     case $found in
-    '') fail "the application has no container $2" ;;
+    '') fail "the application has no container $2; it has $(cut -d ' ' -f 1 "$1/containers" | xargs)" ;;
     *,*) fail "several projects have a container $2; name one of $found" ;;
     esac
     echo "$found"
