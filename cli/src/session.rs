@@ -15,6 +15,7 @@ use sustain_node::exit;
 use sustain_node::operations::Failure;
 use sustain_node::routes::{self, InputQuery, RAW_PART_BYTES};
 use sustain_proto::ServiceName;
+use sustain_proto::wire::PowerState;
 
 use crate::client::Client;
 use crate::interrupt::Interrupt;
@@ -61,6 +62,11 @@ impl Guest {
 
     pub(crate) fn check_interrupt(&self) -> Result<(), Failure> {
         if self.interrupt.is_set() { Err(Failure::new(exit::INTERRUPTED, "interrupted")) } else { Ok(()) }
+    }
+
+    pub(crate) fn is_powered(&self) -> bool {
+        let Ok(node) = self.client.status() else { return false };
+        node.service(&self.service).is_some_and(|it| it.status.power != Some(PowerState::Stopped))
     }
 
     /// Runs a program, and returns its exit code. `start` makes the first request from the session's ID.

@@ -61,6 +61,25 @@ impl LogsArgs {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    First,
+    /// The guest was lost, and has sent no line since.
+    Reconnecting,
+    Resumed,
+}
+
+/// Whether a later attempt may get further lines.
+fn is_temporary(outcome: &Result<u8, Failure>, phase: Phase, guest: &Guest) -> bool {
+    match outcome {
+        Err(failure) if failure.exit_code == exit::UNREACHABLE => guest.client.is_listening(),
+        // The agent is absent while the guest boots, and can be silent while it is throttled.
+        Err(failure) => failure.exit_code == exit::FAILURE && guest.is_powered(),
+        // After a boot, Compose ends at once until Docker and the containers run.
+        Ok(_) => phase != Phase::First,
+    }
+}
+
 pub(crate) fn run(args: LogsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if output.is_json() {
         return Err(Failure::new(
@@ -72,30 +91,38 @@ pub(crate) fn run(args: LogsArgs, selection: &Selection, output: &Output) -> Res
     compose::definition(&guest)?;
     let mut stdout = output.data()?;
     let mut last_line = None;
+    let mut phase = Phase::First;
     loop {
         let command = args.command(last_line);
         let start =
             |session| AccessRequest::Start { session, command, environment: Vec::new(), timeout_ms: None };
         let mut lines = Lines::default();
+        let mut is_output_closed = false;
         let outcome = guest.run(start, Box::new(io::empty()), &mut |part| {
-            if !part.stderr.0.is_empty() {
-                output.message(plain(&part.stderr.0).trim_end());
-            }
             let complete = lines.push(&part.stdout.0, part.outcome.is_some());
             if !complete.is_empty() {
                 last_line = Some(Timestamp::now());
+                if phase == Phase::Reconnecting {
+                    phase = Phase::Resumed;
+                }
             }
-            stdout.write_all(plain(&complete).as_bytes()).map_err(|error| Output::write_failure(&error))
+            if !part.stderr.0.is_empty() && phase != Phase::Reconnecting {
+                output.message(plain(&part.stderr.0).trim_end());
+            }
+            let written = stdout.write_all(plain(&complete).as_bytes());
+            is_output_closed = written.is_err();
+            written.map_err(|error| Output::write_failure(&error))
         });
-        match outcome {
-            _ if guest.interrupt.is_set() => return Ok(exit::INTERRUPTED),
-            Err(failure)
-                if args.follow && failure.exit_code == exit::UNREACHABLE && guest.client.is_listening() =>
-            {
-                output.message(&format!("reconnecting to {}", args.service));
-                std::thread::sleep(RECONNECT_PAUSE);
-            }
-            outcome => return outcome,
+        if guest.interrupt.is_set() {
+            return Ok(exit::INTERRUPTED);
         }
+        if !args.follow || is_output_closed || !is_temporary(&outcome, phase, &guest) {
+            return outcome;
+        }
+        if phase != Phase::Reconnecting {
+            output.message(&format!("reconnecting to {}", args.service));
+            phase = Phase::Reconnecting;
+        }
+        std::thread::sleep(RECONNECT_PAUSE);
     }
 }

@@ -13,7 +13,6 @@ use serde::Deserialize;
 use sustain_node::admin::access::AccessRequest;
 use sustain_node::exit;
 use sustain_node::operations::Failure;
-use sustain_proto::wire::PowerState;
 
 use super::appliance::Features;
 use super::lines::Lines;
@@ -105,13 +104,8 @@ impl Stager {
     fn is_temporary(&self, failure: &Failure) -> bool {
         // The agent also gives no answer while the primary holds the guest back for its voters.
         let is_agent_away =
-            self.is_unanswered.take() && failure.exit_code == exit::FAILURE && self.is_powered();
+            self.is_unanswered.take() && failure.exit_code == exit::FAILURE && self.guest.is_powered();
         (failure.exit_code == exit::UNREACHABLE || is_agent_away) && self.guest.client.is_listening()
-    }
-
-    fn is_powered(&self) -> bool {
-        let Ok(node) = self.guest.client.status() else { return false };
-        node.service(&self.guest.service).is_some_and(|it| it.status.power != Some(PowerState::Stopped))
     }
 
     fn wait_for_guest(&self) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use sustain_node::admin::services::{Editable, SetCall, upload};
 use sustain_node::config::Bytes;
 use sustain_testkit::host::{Need, lacks};
-use sustain_testkit::process::output;
+use sustain_testkit::process::{Process, output};
 use sustain_testkit::releases::{Release, unpack};
 
 use super::daemons::TIMEOUT;
@@ -197,6 +197,36 @@ fn update_without_a_registry(application: &Application) {
     assert_eq!(application.run("exec app -- cat /data/files/project/site/more"), "new");
 }
 
+/// As after a failover in disk mode, the agent is absent at first, then Docker, and then the containers.
+fn logs_are_followed_through_a_boot(application: &Application) {
+    let compose = r#"#!/bin/sh
+        echo >>/data/runs
+        case $(wc -l </data/runs) in
+        1) echo before; until [ -e /data/boot ]; do sleep 0.1; done
+           setsid sh -c 'kill $(pidof qemu-ga); sleep 3; qemu-ga --statedir=/tmp --pidfile=/tmp/pid' &>/dev/null &
+           sleep 600 ;;
+        2) echo 'Docker does not run' >&2; exit 1 ;;
+        3) ;;
+        *) echo after; sleep 600 ;;
+        esac"#;
+    output(application.command("exec app -- sh -c").args([r#"echo "$0" >/usr/bin/compose"#, compose]))
+        .unwrap();
+    let path = application.bench.path("followed");
+    let mut follower = Process::start_logged(&mut application.command("logs app -f"), &path).unwrap();
+    let printed = || fs::read_to_string(&path).unwrap();
+    application.cluster.wait("the first line", || printed().contains("before").then_some(()));
+    // The agent may end before it answers.
+    application.command("exec app -- touch /data/boot").output().unwrap();
+    application.cluster.wait("the next line", || {
+        assert!(!follower.has_exited(), "{}", printed());
+        printed().contains("after").then_some(())
+    });
+    assert_eq!(printed(), "before\nreconnecting to app\nafter\n");
+    application.run("service stop app --force --yes");
+    application.cluster.wait("the end", || follower.has_exited().then_some(()));
+    assert!(printed().contains("app is stopped"), "{}", printed());
+}
+
 #[test]
 fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
     if lacks(Need::E2fsprogs) {
@@ -210,6 +240,7 @@ fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
             a_command_fails_with_the_update_that_undoes_it(&application);
             copy_in(&application);
             update_without_a_registry(&application);
+            logs_are_followed_through_a_boot(&application);
         }
     }
 }
