@@ -107,6 +107,7 @@ fn guest_gets_its_files_back_and_its_past_runs_beside_it() {
     ));
     run(&format!("pin {SERVICE}@latest --name kept")).unwrap();
     counter.shell("cd /data/mail; rm -r new large; echo later >added");
+    assert_eq!(column(&run(&format!("versions {SERVICE} --find large")).unwrap(), "/deleted"), json!([true]));
 
     // Two restores were interrupted long ago. The second has the only copy of what it was replacing.
     counter.shell("cd /data/mail; mkdir -p .sustain-restore-1 .sustain-restore-2/former");

@@ -16,7 +16,7 @@ use sustain_proto::human::{counted, quoted};
 
 use super::docker::{Docker, PlaceArgs};
 use super::history::{History, Past, if_present};
-use super::opened::exit_code;
+use super::opened::{Opened, exit_code};
 use super::report;
 use super::source::{Location, parse_location};
 use crate::commands::archive::source::ArchiveSource;
@@ -251,11 +251,22 @@ pub(crate) fn run(args: &VersionsArgs, selection: &Selection, output: &Output) -
         Failure::new(exit::USAGE, format!("{} is no service name: {error}", quoted(&args.location.snapshot)))
             .with_hint("name the service without a snapshot, as in web:/etc/nginx")
     })?;
+    // Without a snapshot of this moment, a file that was just deleted would be listed as present.
+    let is_live = !args.archive.is_given() && selection.store.is_none();
+    let latest = is_live.then(|| Opened::named(&format!("{service}@latest"), selection, output)).transpose();
     History::of(&service, &args.archive, selection, output, |history| {
         let docker = history.docker()?;
-        match &args.find {
-            Some(text) => args.find(text, history, &docker, output),
-            None => args.list(history, &docker, output),
+        let code = match &args.find {
+            Some(text) => args.find(text, history, &docker, output)?,
+            None => args.list(history, &docker, output)?,
+        };
+        match latest {
+            Ok(Some(Opened { is_current: false, .. })) => Ok(exit::PARTIAL),
+            Ok(_) => Ok(code),
+            Err(failure) => {
+                output.message(&format!("warning: the newest changes may be missing: {}", failure.error));
+                Ok(exit::PARTIAL)
+            }
         }
     })
 }
