@@ -125,7 +125,7 @@ fn a_dry_run_refuses_what_the_command_refuses_and_warns_of_nothing_cured() {
 
     let write =
         |service: &str| fs::write(bed.path("one.yaml"), format!("services: {{ a: {service} }}")).unwrap();
-    write("{ image: 'mongo:7', network_mode: host }");
+    write("{ image: 'mongo:7', network_mode: host, expose: [27017] }");
     assert_eq!(plan("--compose one.yaml")["warnings"].as_array().unwrap().len(), 2);
     assert!(plan("--compose one.yaml --forward 27017 --cpu x86-64-v3")["warnings"][0].is_null());
 
