@@ -77,7 +77,8 @@ impl<'a> Sources<'a> {
             let found = self.default_files()?;
             if found.is_empty() {
                 let what = format!("{} has none of {}", self.directory.display(), NAMES.join(", "));
-                return Err(Failure::new(exit::USAGE, what).with_hint("--compose also takes a file"));
+                return Err(Failure::new(exit::USAGE, what)
+                    .with_hint("--compose also takes a file, and --stacks a directory of projects"));
             }
             paths.splice(..1, found);
         }

@@ -226,7 +226,7 @@ impl<'a> Supply<'a> {
         {
             self.host
                 .output
-                .message(&format!("warning: the guest keeps its image, because {}", failure.error));
+                .message(&format!("warning: the guest keeps its image {reference}: {}", failure.error));
             return Ok(image);
         }
         Err(failure.with_hint(USE_AN_ARCHIVE))

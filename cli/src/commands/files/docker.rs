@@ -274,8 +274,11 @@ impl Docker {
         );
         let Some((_, first)) = found.first() else { return Ok(path) };
         if found.iter().any(|(_, other)| other != first) {
-            return Err(Failure::new(exit::USAGE, format!("several containers have {}", quoted(&path)))
-                .with_hint(format!("name one of {} with --container", listed(found.iter().map(|it| it.0)))));
+            return Err(Failure::new(
+                exit::USAGE,
+                format!("several containers have a mount for {}", quoted(&path)),
+            )
+            .with_hint(format!("name one of {} with --container", listed(found.iter().map(|it| it.0)))));
         }
         Ok(first.clone())
     }
@@ -361,7 +364,7 @@ mod tests {
             ("", "logs", "", "/data/files/host/logs"),
             ("", "db", "", "there is no volume db"),
             ("", "", "/etc/hosts", "/etc/hosts"),
-            ("", "", "/data/a", "several containers have /data/a"),
+            ("", "", "/data/a", "several containers have a mount for /data/a"),
             ("web", "", "/data", "several projects have such a container; name one of blog/web, wiki/web"),
             ("", "data", "", "several projects have such a volume; name one of blog_data, wiki_data"),
             ("blog/web", "", "/docker.sock", "/docker.sock is in no volume or mount of that container"),

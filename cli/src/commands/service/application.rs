@@ -351,8 +351,12 @@ impl ApplicationArgs {
             if neighbours.iter().all(|other| other.record.name != name) {
                 return Ok(());
             }
+            if current.projects.iter().all(|other| other.record.name != name) {
+                return Err(Failure::new(exit::USAGE, format!("two of the projects have the name {name}"))
+                    .with_hint("give one of them another `name` in its file"));
+            }
             Err(Failure::new(exit::USAGE, format!("the guest already has a project {name}"))
-                .with_hint("omit --add to update it, or give this one another `name`"))
+                .with_hint("--compose without --add updates it; otherwise give this one another `name`"))
         };
         check_free(&name)?;
         let earlier = current.former(&name);

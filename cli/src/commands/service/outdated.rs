@@ -70,7 +70,7 @@ impl Row {
             lines.push(format!("{service}: this machine has a newer appliance, which `{command}` installs"));
         }
         if lines.is_empty() && self.warnings.is_empty() {
-            lines.push(format!("{service} is up to date"));
+            lines.push(format!("{service}: no registry has a newer image"));
         }
         let warnings = Vec::from_iter(self.warnings.iter().map(|warning| format!("{service}: {warning}")));
         lines.iter().map(|line| format!("{}\n", escaped(line))).collect::<String>()

@@ -347,8 +347,10 @@ impl Translator<'_> {
     fn volume(&mut self, key: &str, volume: &mut Object) {
         self.check_driver(volume, "local");
         if volume.remove("external").is_some_and(|external| external == true) {
-            let what = "this external volume is created in the guest, where no other project shares it";
-            self.warn_unless(Cure::Import(key.to_owned()), what);
+            let name = unescaped(get(volume, "name"));
+            let what =
+                format!("no other project has the external volume {name}, so the guest creates it empty");
+            self.warn_unless(Cure::Import(key.to_owned()), &what);
         }
         let has_source =
             |options: &&mut Value| options["device"].is_string() || shares::protocol(options).is_some();

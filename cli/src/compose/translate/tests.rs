@@ -131,7 +131,7 @@ fn each_difference_is_named() {
         ("services.db", "network_mode", json!("container:vpn"), "vpn of another project"),
         ("services.db", "volumes_from", json!(["container:old:ro"]), "old of another project"),
         ("networks.back", "external", json!(true), "is created"),
-        ("volumes.data", "external", json!(true), "is created"),
+        ("volumes.data", "external", json!(true), "creates it empty"),
     ] {
         let mut model = example();
         let (section, name) = place.split_once('.').unwrap();
