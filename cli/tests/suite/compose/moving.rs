@@ -71,7 +71,9 @@ fn guest_gets_generated_trees_by_every_way_as_they_were() {
     prepare(&bed);
     create(&bed, &format!("{IMPORTS} --import-directory state=backup/state"));
     let printed = Running::printed(&bed);
-    assert!(printed.lines().all(|line| !line.contains("warning") || line.contains("KVM")), "{printed}");
+    let warnings =
+        Vec::from_iter(printed.lines().filter(|line| line.contains("warning") && !line.contains("KVM")));
+    assert_eq!(warnings, ["warning: nothing checks site, except that it runs; give it a `healthcheck`"]);
     bed.run("cp --keep-owners copied app:/data/copied");
     let anonymous = bed.run("exec app -- sh -c 'cd /data; echo docker/volumes/shop_site-anonymous-*/_data'");
     let differences = [
